@@ -1,5 +1,4 @@
-//! Opens, grows and closes the LMDB environments of shards and metadata. This is the only unsafe
-//! code of the repository.
+//! Opens, grows and closes the LMDB environments of shards and metadata.
 //!
 //! Invariants: write transactions run only with default flags, so that every commit is synced (no
 //! writable map, no `NO_SYNC`). An `EnvPathClaim` keeps a process from opening a path twice. The
@@ -8,19 +7,26 @@
 //! transaction opens it again. LMDB maps only files that have passed an [`Audit`]. An environment
 //! that is open for reading only has no lock file, so it is closed and opened again, without any
 //! transaction, before a write.
+//!
+//! `map` decides what a page fault reads, `prefetch` asks for pages in advance, and `file_reader`
+//! reads without the map.
 #![allow(unsafe_code)]
 
 mod audit;
 mod error;
+mod file_reader;
 mod files;
 mod lock;
+mod map;
 mod page;
+mod prefetch;
 
 use std::{
+    fs::File,
     path::{Path, PathBuf},
     sync::{
         RwLock, RwLockWriteGuard,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -31,14 +37,26 @@ use heed::{
 use quorate_memory::ignore_poison;
 
 pub use self::error::EnvError;
-use self::lock::{EnvPathClaim, SHARED_MEMORY};
 pub use self::{
     audit::{Audit, last_commits},
     files::{is_uninitialized, read_through},
     lock::{lock_bytes, move_lock, remove_lock},
 };
+#[doc(hidden)]
+pub use self::{
+    file_reader::{FileReader, read_once},
+    map::SMALL_FILE_ENTRIES,
+    prefetch::{DiskWaits, Prefetcher},
+};
+use self::{
+    lock::{EnvPathClaim, SHARED_MEMORY},
+    map::FileMap,
+};
 pub use crate::platform::allocate;
-use crate::{disk::is_full, platform::user_address_space};
+use crate::{
+    disk::is_full,
+    platform::{page_cache, user_address_space},
+};
 
 /// A named LMDB database of raw keys and values. It lives as long as its environment.
 pub type Table = Database<'static, Bytes, Bytes>;
@@ -62,6 +80,16 @@ pub enum ReadOnly<T> {
     Unwritten,
     /// A table is missing.
     Incomplete,
+}
+
+/// How a transaction visits the pages of the file.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AccessPattern {
+    /// It looks up few entries, or has a [`Prefetcher`]. A page fault reads one page.
+    Lookup,
+    /// It may visit many pages. A page fault also reads the pages around it.
+    Bulk,
 }
 
 /// The body of a write transaction.
@@ -102,8 +130,7 @@ pub struct Environment<const N: usize> {
     names: [&'static str; N],
     /// The offset up to which disk space is allocated for the file.
     allocated_bytes: AtomicU64,
-    /// The size of the map.
-    map_bytes: AtomicUsize,
+    map: FileMap,
 }
 
 impl<const N: usize> OpenEnv<N> {
@@ -115,7 +142,8 @@ impl<const N: usize> OpenEnv<N> {
 
         let mut map = round_up(limits.map_bytes);
         loop {
-            let open_in = |directory: &Path| open(directory, map, dbs, limits.readers);
+            let open_in =
+                |directory: &Path| open_with(directory, map, dbs, limits.readers, map_flags());
             let env = claim.with_lock_file(Path::new(SHARED_MEMORY), limits.readers, open_in);
             let env = env.map_err(wrap)?;
 
@@ -146,14 +174,18 @@ impl<const N: usize> OpenEnv<N> {
     fn open_read_only(path: &Path, names: [&str; N]) -> Result<ReadOnly<Self>, EnvError> {
         let wrap = |source| open_error(path, source);
         let claim = EnvPathClaim::take(path).map_err(wrap)?;
-        let file = path.join(files::DATA_FILE).metadata().map_err(|e| wrap(e.into()))?;
-        let map = round_up(usize::try_from(file.len()).unwrap_or(usize::MAX));
+        let file = File::open(path.join(files::DATA_FILE)).map_err(|e| wrap(e.into()))?;
+        let length = file.metadata().map_err(|e| wrap(e.into()))?.len();
+        files::prefetch_meta_pages(&file);
+        drop(file);
+
+        let map = round_up(usize::try_from(length).unwrap_or(usize::MAX));
         let mut options = EnvOpenOptions::new().read_txn_without_tls();
         options.map_size(map).max_dbs(u32::try_from(N).unwrap_or(u32::MAX));
         // SAFETY: without a lock file, LMDB does not know of other processes; the caller has said
         // that there are none. The file is not written to here, and not mapped for writing.
         let env = unsafe {
-            options.flags(EnvFlags::READ_ONLY | EnvFlags::NO_LOCK);
+            options.flags(EnvFlags::READ_ONLY | EnvFlags::NO_LOCK | map_flags());
             options.open(path)
         };
         let env = env.map_err(wrap)?;
@@ -187,12 +219,28 @@ impl<const N: usize> OpenEnv<N> {
 
 /// Opens or creates the LMDB files in the directory `path`.
 pub fn open(path: &Path, map: usize, dbs: u32, readers: u32) -> heed::Result<Env<WithoutTls>> {
+    open_with(path, map, dbs, readers, EnvFlags::empty())
+}
+
+/// The flags with which LMDB makes a map that [`FileMap`] expects.
+const fn map_flags() -> EnvFlags {
+    if page_cache::TAKES_ADVICE { EnvFlags::NO_READ_AHEAD } else { EnvFlags::empty() }
+}
+
+fn open_with(
+    path: &Path,
+    map: usize,
+    dbs: u32,
+    readers: u32,
+    flags: EnvFlags,
+) -> heed::Result<Env<WithoutTls>> {
     let mut options = EnvOpenOptions::new().read_txn_without_tls();
     options.map_size(map).max_dbs(dbs).max_readers(readers);
     // SAFETY: a map is undefined behaviour only if something other than LMDB writes to the file
     // while it is open. The file lies in the node's data directory, which one node locks for
-    // itself, and an `EnvPathClaim` or heed refuses a second opening in this process.
-    unsafe { options.open(path) }
+    // itself, and an `EnvPathClaim` or heed refuses a second opening in this process. The flags
+    // are only advice.
+    unsafe { options.flags(flags).open(path) }
 }
 
 /// Lets LMDB create `file` with its two meta pages, and syncs them.
@@ -257,7 +305,7 @@ impl<const N: usize> Environment<N> {
         names: [&'static str; N],
     ) -> Result<Self, EnvError> {
         let opened = OpenEnv::open(path, limits, names)?;
-        Ok(Self { is_writable: true.into(), ..Self::of(opened, path, limits, names) })
+        Ok(Self { is_writable: true.into(), ..Self::of(opened, path, limits, names)? })
     }
 
     /// As [`Self::open_audited`], but changes no file until the first write. Until then the
@@ -269,18 +317,25 @@ impl<const N: usize> Environment<N> {
         names: [&'static str; N],
     ) -> Result<Self, EnvError> {
         match OpenEnv::open_read_only(path, names)? {
-            ReadOnly::Whole(opened) => Ok(Self::of(opened, path, limits, names)),
+            ReadOnly::Whole(opened) => Self::of(opened, path, limits, names),
             ReadOnly::Unwritten | ReadOnly::Incomplete => Self::open_audited(path, limits, names),
         }
     }
 
-    fn of(opened: OpenEnv<N>, path: &Path, limits: EnvLimits, names: [&'static str; N]) -> Self {
-        let mapped = opened.env.info().map_size.into();
+    fn of(
+        opened: OpenEnv<N>,
+        path: &Path,
+        limits: EnvLimits,
+        names: [&'static str; N],
+    ) -> Result<Self, EnvError> {
+        let map = FileMap::default();
+        map.locate(&opened.env).map_err(|source| open_error(path, source))?;
+
         let opened = RwLock::new(Some(opened));
         let reserved = AtomicU64::new(0);
         let long_reads = RwLock::default();
         let is_writable = false.into();
-        Self {
+        Ok(Self {
             opened,
             long_reads,
             is_writable,
@@ -288,8 +343,14 @@ impl<const N: usize> Environment<N> {
             limits,
             names,
             allocated_bytes: reserved,
-            map_bytes: mapped,
-        }
+            map,
+        })
+    }
+
+    /// Makes the map of an environment that was opened again the current one.
+    fn located(&self, opened: OpenEnv<N>) -> Result<OpenEnv<N>, EnvError> {
+        self.map.locate(&opened.env).map_err(|source| open_error(&self.path, source))?;
+        Ok(opened)
     }
 
     /// Whether the environment is open for writing.
@@ -306,8 +367,7 @@ impl<const N: usize> Environment<N> {
         if !self.is_writable() {
             // Close it first, because a path cannot be open twice.
             *exclusive = None;
-            let opened = exclusive.insert(OpenEnv::open(&self.path, self.limits, self.names)?);
-            self.map_bytes.store(opened.env.info().map_size, Ordering::Relaxed);
+            *exclusive = Some(self.located(OpenEnv::open(&self.path, self.limits, self.names)?)?);
             self.is_writable.store(true, Ordering::Release);
         }
         Ok(())
@@ -325,7 +385,7 @@ impl<const N: usize> Environment<N> {
 
     /// The size of the map, in bytes. This never waits.
     pub fn map_bytes(&self) -> usize {
-        self.map_bytes.load(Ordering::Relaxed)
+        self.map.bytes()
     }
 
     /// The end of the last page that was ever used, in bytes.
@@ -349,7 +409,7 @@ impl<const N: usize> Environment<N> {
             // be one.
             let mut exclusive = ignore_poison(self.opened.write());
             if exclusive.is_none() {
-                *exclusive = Some(self.open_again()?);
+                *exclusive = Some(self.located(self.open_again()?)?);
             }
         }
     }
@@ -370,7 +430,7 @@ impl<const N: usize> Environment<N> {
         // The meta page of a commit that LMDB has rolled back may have reached the disk. The sync
         // replaces it before the pages of that commit are overwritten.
         opened.env.force_sync().map_err(|error| self.wrap(error))?;
-        *exclusive = Some(opened);
+        *exclusive = Some(self.located(opened)?);
         Ok(())
     }
 
@@ -408,16 +468,34 @@ impl<const N: usize> Environment<N> {
         &self,
         body: impl FnOnce(&RoTxn<'_>, &[Table; N]) -> Result<T, E>,
     ) -> Result<T, E> {
+        self.read_as(AccessPattern::Bulk, body)
+    }
+
+    /// As [`Self::read`], for a `body` that visits pages in this way.
+    #[doc(hidden)]
+    pub fn read_as<T, E: From<EnvError>>(
+        &self,
+        pattern: AccessPattern,
+        body: impl FnOnce(&RoTxn<'_>, &[Table; N]) -> Result<T, E>,
+    ) -> Result<T, E> {
         let mut body = Some(body);
         let mut result = None;
-        self.snapshot(&mut |txn, tables| result = body.take().map(|body| body(txn, tables)))?;
+        let mut run = |txn: &RoTxn<'_>, tables: &[Table; N]| {
+            result = body.take().map(|body| body(txn, tables));
+        };
+        self.snapshot(pattern, &mut run)?;
         result.unwrap_or_else(|| unreachable!("a successful snapshot has called its closure"))
     }
 
     /// The part of [`Self::read`] that is compiled once, and not for each caller.
     #[inline(never)]
-    fn snapshot(&self, body: &mut dyn FnMut(&RoTxn<'_>, &[Table; N])) -> Result<(), EnvError> {
+    fn snapshot(
+        &self,
+        pattern: AccessPattern,
+        body: &mut dyn FnMut(&RoTxn<'_>, &[Table; N]),
+    ) -> Result<(), EnvError> {
         self.with(|OpenEnv { env, tables, .. }| {
+            let _read_around = self.map.enter(pattern);
             let txn = match env.read_txn() {
                 Err(heed::Error::Mdb(MdbError::ReadersFull)) => {
                     env.clear_stale_readers().map_err(|e| self.wrap(e))?;
@@ -426,9 +504,49 @@ impl<const N: usize> Environment<N> {
                 other => other,
             };
             let txn = txn.map_err(|e| self.wrap(e))?;
-            body(&txn, tables);
+            prefetch::within_map(self.map.addresses().end, || body(&txn, tables));
             Ok(())
         })
+    }
+
+    /// Asks for the pages that all lookups need, if the file has left the page cache. Returns
+    /// whether it has, or had a moment ago.
+    #[doc(hidden)]
+    pub fn prefetch_if_cold(&self) -> bool {
+        self.with(|opened| Ok(self.map.prefetch_if_cold(&opened.env))).unwrap_or(false)
+    }
+
+    /// Asks for all pages of the tables, without those of large values.
+    #[doc(hidden)]
+    pub fn prefetch_tables(&self) -> Result<(), EnvError> {
+        self.with(|opened| {
+            self.map.prefetch_trees(&opened.env);
+            Ok(())
+        })
+    }
+
+    /// Opens the file for reading without the map. Call this before the transaction whose values it
+    /// will read.
+    #[doc(hidden)]
+    pub fn file_reader(&self) -> Result<FileReader<'_>, EnvError> {
+        let file =
+            self.with(|opened| opened.env.try_clone_inner_file().map_err(|e| self.wrap(e)))?;
+        Ok(FileReader::new(&self.map, file, self.path.join(files::DATA_FILE)))
+    }
+
+    /// Whether the running write transaction may delete a value of an earlier commit. LMDB frees
+    /// the pages that the header of a large value names, so a damaged one would cost other data.
+    /// The value must never have replaced a longer one, whose pages it would keep.
+    #[doc(hidden)]
+    pub fn may_free(&self, value: &[u8]) -> bool {
+        let Some(pages) = self.map.own_pages(value) else { return true };
+        // SAFETY: the value begins directly after the header of its page, so the header is mapped
+        // too.
+        let header = unsafe {
+            let start = value.as_ptr().sub(page::PAGE_HEADER_BYTES);
+            std::slice::from_raw_parts(start, page::PAGE_HEADER_BYTES)
+        };
+        self.map.check_header(header, &pages).is_ok()
     }
 
     /// As [`Self::read`], for a `body` that takes long. A write that has to reopen the environment
@@ -444,6 +562,18 @@ impl<const N: usize> Environment<N> {
     /// Audits the open file. Writes wait only while the free list is read; a snapshot keeps the
     /// other pages in place. `may_delete` selects the large values whose page headers are checked.
     pub fn audit(&self, may_delete: impl Fn(&[u8]) -> bool) -> Result<(), EnvError> {
+        self.audit_with(&mut |audit| audit.run(&self.names)?.check_large(&may_delete))
+    }
+
+    /// As [`Self::audit`], but `finish` runs the audit that has begun.
+    #[doc(hidden)]
+    pub fn audit_with(
+        &self,
+        finish: &mut dyn FnMut(Audit) -> Result<(), EnvError>,
+    ) -> Result<(), EnvError> {
+        // A transaction reads the meta pages through the map, so try them without it first.
+        self.file_reader()?.read_ranges(&[self.map.meta_pages()])?;
+
         let _long = ignore_poison(self.long_reads.read());
         self.with(|OpenEnv { env, .. }| {
             let no_commits = self.is_writable().then(|| env.write_txn()).transpose();
@@ -451,7 +581,7 @@ impl<const N: usize> Environment<N> {
             let _snapshot = env.read_txn().map_err(|error| self.wrap(error))?;
             let audit = Audit::begin(&self.path)?;
             drop(no_commits);
-            audit.run(&self.names)?.check_large(may_delete)
+            finish(audit)
         })
     }
 
@@ -481,7 +611,11 @@ impl<const N: usize> Environment<N> {
         let had_no_room = files::no_room(&self.path);
         let no_room = || had_no_room || files::no_room(&self.path);
         loop {
-            match self.with(|opened| Ok(try_write(opened, body)))? {
+            let written = self.with(|opened| {
+                let _read_around = self.map.enter(AccessPattern::Bulk);
+                Ok(try_write(opened, body))
+            });
+            match written? {
                 Ok(()) => return Ok(()),
                 Err(WriteFailure::Map) => self.grow()?,
                 // A large transaction writes pages before its commit, and may meet a short write
@@ -521,8 +655,8 @@ impl<const N: usize> Environment<N> {
         // SAFETY: resizing is sound while this process has no transaction in the environment. All
         // transactions hold `opened` shared, and it is held exclusively here.
         let resized = unsafe { opened.env.resize(bytes) };
-        resized.map(|()| self.map_bytes.store(bytes, Ordering::Relaxed)).map_err(|error| {
-            // LMDB has unmapped the old map and has no new one.
+        resized.and_then(|()| self.map.locate(&opened.env)).map_err(|error| {
+            // LMDB has unmapped the old map, and has no new one that can be used.
             *exclusive = None;
             self.wrap(error)
         })
@@ -549,7 +683,7 @@ impl<const N: usize> Environment<N> {
     ) -> Result<ReadOnly<Self>, EnvError> {
         let limits = EnvLimits { map_bytes: 0, max_map_bytes: 0, readers: 1 };
         Ok(match OpenEnv::open_read_only(path, names)? {
-            ReadOnly::Whole(opened) => ReadOnly::Whole(Self::of(opened, path, limits, names)),
+            ReadOnly::Whole(opened) => ReadOnly::Whole(Self::of(opened, path, limits, names)?),
             ReadOnly::Unwritten => ReadOnly::Unwritten,
             ReadOnly::Incomplete => ReadOnly::Incomplete,
         })

@@ -3,6 +3,8 @@
 //! Invariant: a substitute may do less than the call on Linux, but never changes the length or the
 //! content of a file.
 
+pub(crate) mod page_cache;
+
 #[cfg(target_os = "linux")]
 pub use self::linux::{HAS_SHARED_MEMORY, OPEN_WITHOUT_ACCESS_TIME, allocate, user_address_space};
 #[cfg(not(target_os = "linux"))]

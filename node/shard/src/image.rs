@@ -9,12 +9,7 @@
 
 mod receive;
 
-use std::{
-    fs::File,
-    io,
-    os::unix::fs::{FileExt, MetadataExt},
-    path::Path,
-};
+use std::{fs::File, io, os::unix::fs::MetadataExt, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -32,6 +27,8 @@ use super::{
 use crate::lmdb;
 
 const DATA_FILE: &str = "data.mdb";
+/// The number of bytes that are read at once for the checksum of a file.
+const HASHED_PIECE_BYTES: u64 = 1 << 20;
 
 impl ShardStore {
     /// Verifies and describes the file of a shard that has had its dense pass. Returns `None` if
@@ -55,8 +52,7 @@ impl ShardStore {
 
         // Examine the file without a lock, and look at the errors only after the stamp was
         // compared.
-        let sum = checksum(&inner.open.path(shard).join(DATA_FILE));
-        let checked = sum.and_then(|sum| Ok((sum, inner.check_blocks(&slot)?)));
+        let checked = inner.check_file(&slot);
         let digests = self.digest(shard, DigestFilter::default());
         // A file that has changed meanwhile explains any failure.
         if inner.finished_file(&slot)? != Some((stamp, highest_version)) {
@@ -92,13 +88,14 @@ impl ShardStore {
         (offset, length): (u64, u32),
     ) -> Result<Bytes, ShardError> {
         let path = self.inner.open.path(shard).join(DATA_FILE);
+        let inner = Arc::clone(&self.inner);
         let read = move || {
             let file = File::open(&path).map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => ShardError::ImageChanged(shard),
                 _ => io_error("open", &path)(error),
             })?;
             let mut piece = vec![0; length.min(IMAGE_PIECE) as usize];
-            let read = file.read_exact_at(&mut piece, offset);
+            let read = lmdb::read_once(&file, &mut piece, offset, inner.evicts_after_last_pass());
             // A file that was replaced is truncated, so it may have no stamp at all.
             if !stamp_of(&file).is_ok_and(|now| now == stamp) {
                 return Err(ShardError::ImageChanged(shard));
@@ -137,18 +134,27 @@ impl StoreState {
 
     /// Checks a shard's file as its receiver will, so that no backup keeps a file that cannot be
     /// restored. Damaged tables are an error. The shard is pinned anew for each page, so that a
-    /// compaction can replace the file.
-    fn check_blocks(&self, slot: &ShardStateSlot) -> Result<VerifyReport, ShardError> {
+    /// compaction can replace the file. Also returns the length and the checksum of the file.
+    ///
+    /// The checksum of the file follows the check of its blocks, which lie in about the order of
+    /// their keys. So the disk is read once, however small the page cache is.
+    fn check_file(&self, slot: &ShardStateSlot) -> Result<((u64, u128), VerifyReport), ShardError> {
         let pin = || self.open.pin(slot.id)?.ok_or(ShardError::Gone(slot.id));
+        let stop = |error| self.stop_if_damaged(slot, error);
+        let mut file = FileHasher::open(self.open.path(slot.id).join(DATA_FILE))?;
+        file.evicts = self.evicts_between_passes(file.length);
         let tables = pin()?.check_for_image();
-        tables.map_err(|error| self.stop_if_damaged(slot, error))?;
+        tables.map_err(stop)?;
+
         let mut blocks = BlockCheck::new();
         loop {
             if self.cancel.is_cancelled() {
                 return Err(ShardError::Closed);
             }
-            if let Some(report) = blocks.step(&pin()?.env)? {
-                return Ok(report);
+            let report = blocks.step(&pin()?.env);
+            match report.map_err(stop)? {
+                None => file.hash_up_to(blocks.furthest_offset())?,
+                Some(report) => return Ok((file.finish()?, report)),
             }
         }
     }
@@ -165,21 +171,43 @@ fn stamp_of(file: &File) -> io::Result<ImageStamp> {
     Ok(xxh3_64(&state).to_le_bytes())
 }
 
-/// The length and the XXH3-128 of a file. Reading it also finds bad sectors before LMDB maps them.
-fn checksum(path: &Path) -> Result<(u64, u128), ShardError> {
-    let file = File::open(path).map_err(io_error("open", path))?;
-    let mut piece = vec![0; 256 << 10];
-    let mut hasher = Xxh3Default::new();
-    let mut bytes = 0;
-    loop {
-        match file.read_at(&mut piece, bytes) {
-            Ok(0) => return Ok((bytes, hasher.digest128())),
-            Ok(read) => {
-                hasher.update(&piece[..read]);
-                bytes += read as u64;
+/// Computes the XXH3-128 of a file, piece by piece.
+struct FileHasher {
+    file: File,
+    path: PathBuf,
+    length: u64,
+    /// Whether the pieces leave the page cache once they are hashed.
+    evicts: bool,
+    hasher: Xxh3Default,
+    hashed_bytes: u64,
+}
+
+impl FileHasher {
+    fn open(path: PathBuf) -> Result<Self, ShardError> {
+        let file = File::open(&path).map_err(io_error("open", &path))?;
+        let length = file.metadata().map_err(io_error("read", &path))?.len();
+        Ok(Self { file, path, length, evicts: false, hasher: Xxh3Default::new(), hashed_bytes: 0 })
+    }
+
+    /// Hashes the rest of the file, and returns its length and its checksum.
+    fn finish(mut self) -> Result<(u64, u128), ShardError> {
+        self.hash_up_to(self.length)?;
+        Ok((self.length, self.hasher.digest128()))
+    }
+
+    /// Hashes all further pieces that end at or before an offset.
+    fn hash_up_to(&mut self, offset: u64) -> Result<(), ShardError> {
+        let mut piece = Vec::new();
+        loop {
+            let end = self.length.min(self.hashed_bytes + HASHED_PIECE_BYTES);
+            if end == self.hashed_bytes || end > offset {
+                return Ok(());
             }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(io_error("read", path)(error)),
+            piece.resize((end - self.hashed_bytes) as usize, 0);
+            lmdb::read_once(&self.file, &mut piece, self.hashed_bytes, self.evicts)
+                .map_err(io_error("read", &self.path))?;
+            self.hasher.update(&piece);
+            self.hashed_bytes = end;
         }
     }
 }

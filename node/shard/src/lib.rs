@@ -118,7 +118,7 @@ use self::{
     fault::Probe,
     healing::HealingTimeShare,
     read::{memory::ReadMemory, repair_worker::RepairThreads},
-    store::{pool::OpenShards, slot::ShardStateSlot},
+    store::{page_cache::PageCacheEstimate, pool::OpenShards, slot::ShardStateSlot},
     write::{fold, fresh::MemtableBudget, memory::FoldMemory, stall::FoldStalls},
 };
 
@@ -188,6 +188,7 @@ struct StoreState {
     /// The memory budget for the fresh batches of all shards.
     budget: Arc<MemtableBudget>,
     read_memory: OnceLock<ReadMemory>,
+    page_cache: Mutex<Option<PageCacheEstimate>>,
     fold_memory: FoldMemory,
     /// Limits the number of concurrent verifications.
     verification_permits: Arc<Semaphore>,

@@ -12,7 +12,7 @@
 //! - Every read has a [`scope`], reaches its shard through [`access`], and returns its results
 //!   through [`paged`].
 //! - A query takes a [seat](admission) in the [`memory`] of all reads, and works one [`time_slice`]
-//!   at a time.
+//!   at a time. A read of many cold shards works on several at once, through [`concurrent`].
 //! - The [`scanner`] merges [`fresh_rows`] with [`stored`] rows. [`fresh_index`], [`fresh_search`],
 //!   [`walk`], [`active_series`] and [`slicing`] find the series, [`fresh_pieces`] and [`seek`]
 //!   find their rows, and [`fresh_join`] copies fresh ones together. [`block_cache`] keeps shared
@@ -30,6 +30,7 @@ mod active_series;
 pub(super) mod admission;
 pub(super) mod aggregate;
 pub(super) mod block_cache;
+mod concurrent;
 pub(super) mod digest;
 pub(super) mod evaluate;
 mod field_summary;

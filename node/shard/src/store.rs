@@ -8,6 +8,7 @@
 //! [`recovery`] creates the slots when the store opens. [`idle`] closes unused shards that take
 //! much memory, and [`outline`]s let reads skip closed shards. [`delete_copy`] deletes the copy of
 //! a shard that has moved away. [`versions`] caches the version tables of all open shards.
+//! [`page_cache`] tells whether the shards fit into the kernel's page cache.
 
 mod delete_copy;
 mod disk_usage;
@@ -15,6 +16,7 @@ pub(super) mod handle;
 pub(super) mod idle;
 pub(super) mod limits;
 pub(super) mod outline;
+pub(super) mod page_cache;
 pub(super) mod pool;
 pub(super) mod recovery;
 mod registry;

@@ -12,6 +12,8 @@ mod bad_disk;
 mod budgets;
 mod busy;
 mod cardinality;
+#[cfg(target_os = "linux")]
+mod cold;
 mod crash;
 mod damage;
 mod dense;

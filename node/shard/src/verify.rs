@@ -3,8 +3,9 @@
 //! It works in steps, each of which checks a *page* of about 1 MiB, not to be confused with a page
 //! of LMDB. It begins with an *audit*, which checks the structure of the LMDB file.
 //!
-//! Invariants: the file is read with `read(2)` before it is read through the memory map, where a
-//! bad sector would kill the process. Verification changes no file. Read transactions last for one
+//! Invariants: each page of the file is read with `read(2)` before it is read through the memory
+//! map, where a bad sector would kill the process. The audit reads the tables, the check of the runs
+//! reads the blocks, and the rest is read between the two. Verification changes no file. Read transactions last for one
 //! page, except for the audit and the checksum, which need one snapshot of all keys and read no
 //! blocks. Folds and compactions may continue: a run that is merged away is not counted, and the
 //! verification begins again if a dense pass rewrites the shard.
@@ -15,13 +16,13 @@
 //! node or a backup, and [`remaining_copy`] checks a copy of a shard before another copy is
 //! deleted.
 
-use std::{path::Path, sync::Arc};
+use std::{ops::Range, path::Path, sync::Arc};
 
 use quorate_protocol::{boxed, id::ShardId};
 use tokio::sync::OwnedSemaphorePermit;
 
 use self::{
-    runs::{GarbageCheck, RunsCheck},
+    runs::{GarbageCheck, RunsCheck, RunsSnapshot},
     tables::{IdsCheck, IndexCheck, SeriesCheck},
 };
 use super::{
@@ -29,7 +30,7 @@ use super::{
     build::work::WriteJob,
     error::ShardError,
     format::{checksum, directory, index::set::IdSet, state},
-    store::handle::ShardEnv,
+    store::handle::{OpenShard, ShardEnv},
 };
 use crate::{executor::Stopped, lmdb::read_through};
 
@@ -47,14 +48,18 @@ pub use self::report::{MAX_PROBLEMS, Problem, ProblemKind, VerifyReport};
 
 /// The number of stored bytes that one read transaction checks.
 const PAGE_BYTES: usize = 1 << 20;
-/// The number of bytes of the file that one step reads.
-const FILE_BYTES: u64 = 16 << 20;
+/// The most bytes outside of tables and blocks that one step reads.
+const FILE_BYTES: u64 = 4 << 20;
 
 /// A verification in progress; see [`ShardStore::verify_begin`].
 pub struct Verification {
     shard: ShardId,
     /// The offset at which reading the file continues, or `None` once it was read to its end.
     next_read_offset: Option<u64>,
+    /// The ranges of the file that are neither tables nor blocks, ascending.
+    unread: Vec<Range<u64>>,
+    /// The number of bytes of them that were read.
+    read_bytes: u64,
     /// The `OpenShard::opening` number for which `progress` is valid.
     opening: Option<u64>,
     progress: VerifyProgress,
@@ -65,6 +70,10 @@ pub struct Verification {
 struct VerifyProgress {
     report: VerifyReport,
     phase: VerifyPhase,
+    /// Whether the blocks leave the page cache after their check.
+    evicts: bool,
+    /// The end of the furthest block that was read, as an offset in the file.
+    furthest_offset: u64,
 }
 
 /// The phases of a verification, in their order.
@@ -98,14 +107,17 @@ impl VerifyProgress {
         env: &ShardEnv,
         is_building: &dyn Fn(u32) -> bool,
     ) -> Result<bool, ShardError> {
-        let Self { report, phase } = self;
+        let Self { report, phase, .. } = self;
+        let mut file = env.file_reader()?;
 
         let next = env.read_long(|txn, tables| -> Result<_, ShardError> {
             let wrap = |error| env.wrap(error);
             Ok(match phase {
                 VerifyPhase::Runs(check) => match state::read(txn, tables).map_err(wrap)? {
                     Some(state) => {
-                        let done = check.page(txn, tables, &state, report).map_err(wrap)?;
+                        let snapshot =
+                            RunsSnapshot { env, txn, tables, state: &state, file: &mut file };
+                        let done = check.page(snapshot, report)?;
                         done.then(|| VerifyPhase::Garbage(GarbageCheck::default()))
                     }
                     None => {
@@ -150,6 +162,11 @@ impl VerifyProgress {
             })
         })?;
 
+        self.furthest_offset = self.furthest_offset.max(file.furthest_offset());
+        if self.evicts {
+            file.evict();
+        }
+
         if let Some(next) = next {
             self.phase = next;
         }
@@ -160,12 +177,16 @@ impl VerifyProgress {
 impl Verification {
     /// Checks one more page. Returns the report after the last page.
     fn step(&mut self, store: &ShardStore) -> Result<Option<VerifyReport>, ShardError> {
+        self.advance(store).map_err(|error| match store.inner.slot(self.shard) {
+            // Any other reader of a bad sector would kill the process.
+            Some(slot) if error.is_unreadable() => store.inner.stop_damaged(&slot, &error),
+            _ => error,
+        })
+    }
+
+    fn advance(&mut self, store: &ShardStore) -> Result<Option<VerifyReport>, ShardError> {
         if store.inner.is_dropped(self.shard) {
             return Err(ShardError::Gone(self.shard));
-        }
-        if let Some(at) = self.next_read_offset {
-            self.next_read_offset = self.read_file(store, at)?;
-            return Ok(None);
         }
         let Some(shard) = store.inner.open.pin(self.shard)? else {
             return Ok(Some(VerifyReport::default()));
@@ -175,9 +196,15 @@ impl Verification {
         // Begin again if the file may have been replaced since the last step. A failed audit is
         // repeated by the next step.
         if self.opening.replace(opening) != Some(opening) {
-            self.progress = VerifyProgress::default();
-            shard.audit().inspect_err(|_| self.opening = None)?;
+            let evicts = store.inner.evicts_after_last_pass();
+            self.progress = VerifyProgress { evicts, ..VerifyProgress::default() };
+            self.unread = shard.audit().inspect_err(|_| self.opening = None)?;
         }
+        if let Some(at) = self.next_read_offset {
+            self.next_read_offset = self.read_file(&shard, at)?;
+            return Ok(None);
+        }
+
         let done = self.progress.step(&shard.env, &|run| shard.is_building(run))?;
         Ok(done.then(|| std::mem::take(&mut self.progress.report)))
     }
@@ -203,16 +230,30 @@ impl Verification {
         Ok(done)
     }
 
-    /// Reads the next range of the file with `read(2)`, before its pages are read through the map.
-    fn read_file(&self, store: &ShardStore, at: u64) -> Result<Option<u64>, ShardError> {
-        let Some(path) = store.inner.open.pin(self.shard)?.map(|shard| shard.path.clone()) else {
-            return Ok(None);
-        };
-        let read = read_through(&path, at, FILE_BYTES);
-        read.map_err(|error| match store.inner.slot(self.shard) {
-            Some(slot) => store.inner.stop_damaged(&slot, &error.into()),
-            None => error.into(),
-        })
+    /// Reads some of the ranges that are neither tables nor blocks, from the offset `at` on.
+    /// Returns the offset at which to continue, or `None` after the last range.
+    fn read_file(&mut self, shard: &OpenShard, at: u64) -> Result<Option<u64>, ShardError> {
+        let mut ranges = Vec::new();
+        let mut left = FILE_BYTES;
+        let mut next = None;
+        for range in &self.unread[self.unread.partition_point(|range| range.end <= at)..] {
+            let start = range.start.max(at);
+            let end = range.end.min(start + left);
+            ranges.push(start..end);
+            left -= end - start;
+            if left == 0 {
+                next = Some(end);
+                break;
+            }
+        }
+
+        let mut file = shard.env.file_reader()?;
+        file.read_ranges(&ranges)?;
+        if self.progress.evicts {
+            file.evict();
+        }
+        self.read_bytes += FILE_BYTES - left;
+        Ok(next)
     }
 }
 
@@ -254,6 +295,8 @@ impl ShardStore {
         Verification {
             shard,
             next_read_offset: Some(0),
+            unread: Vec::new(),
+            read_bytes: 0,
             opening: None,
             progress: VerifyProgress::default(),
         }
@@ -314,7 +357,7 @@ pub fn verify_dir(path: &Path) -> Result<VerifyReport, ShardError> {
             Err(precheck::damaged(path, "its format marker is missing"))
         };
     }
-    let Some((env, audit)) = precheck::open_closed(path, false)? else {
+    let Some((env, audit)) = precheck::open_closed(path, false, |_, _| true)? else {
         return Ok(VerifyReport::default());
     };
     read_through(path, 0, u64::MAX)?;

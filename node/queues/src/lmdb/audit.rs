@@ -11,6 +11,7 @@
 use std::{
     fs::File,
     io,
+    ops::Range,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
@@ -19,12 +20,15 @@ use quorate_protocol::cold::ColdSort;
 
 use super::{
     EnvError,
-    files::DATA_FILE,
+    files::{DATA_FILE, prefetch_meta_pages},
     page::{self, BTreeHeader, MetaPage, PageNode},
+    prefetch::{joined, prefetch_ranges},
 };
 
 /// The maximum depth of a tree that LMDB's cursors support.
 const MAX_DEPTH: usize = 32;
+/// The number of large values that are asked for together.
+const PREFETCHED_VALUES: usize = 64;
 
 /// The kind of entries in the leaves of a tree.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,6 +51,9 @@ struct LargeValue {
     pages: usize,
 }
 
+/// Selects large values by the name of their table and their key.
+type LargeValueFilter = fn(&[u8], &[u8]) -> bool;
+
 /// A key and its value.
 pub(crate) type LmdbEntry = (Vec<u8>, Vec<u8>);
 
@@ -68,7 +75,13 @@ pub struct Audit {
     /// The last transaction in the free list.
     last_freed: usize,
     tables: Vec<(Vec<u8>, BTreeHeader)>,
+    /// The name of the table that is being checked.
+    table: Vec<u8>,
+    /// The large values that `is_listed` accepts.
     large: Vec<LargeValue>,
+    is_listed: LargeValueFilter,
+    /// The numbers of the free pages within the file.
+    free: Vec<usize>,
     /// Collects the entries that the audit reads, if the caller wants them.
     records: Option<Vec<LmdbEntry>>,
 }
@@ -85,8 +98,11 @@ impl Audit {
             |error: io::Error| EnvError::Open { path: directory.to_owned(), source: error.into() };
         let file = File::open(&path).map_err(opening)?;
         let length = file.metadata().map_err(opening)?.len();
+        prefetch_meta_pages(&file);
         let [newest, older] = meta_pages(&file, &path)?;
         let mut audit = Self::of(file, path, newest, length);
+        audit.prefetch([newest.main, newest.free, older.free].iter().filter_map(|tree| tree.root));
+
         // The older commit is read only to confirm that it is older, so damage in its free list
         // does not matter.
         let file = audit.file.try_clone().map_err(opening)?;
@@ -116,7 +132,10 @@ impl Audit {
             unwritten_pages: 0,
             last_freed: 0,
             tables: Vec::new(),
+            table: Vec::new(),
             large: Vec::new(),
+            is_listed: |_, _| true,
+            free: Vec::new(),
             records: None,
         }
     }
@@ -132,10 +151,32 @@ impl Audit {
         if let Some(name) = names.iter().find(is_missing).filter(|_| self.meta.transaction > 0) {
             return Err(self.damaged(format!("the table '{name}' is missing")));
         }
-        for (_, tree) in tables {
+        self.prefetch(tables.iter().filter_map(|(_, tree)| tree.root));
+        for (name, tree) in tables {
+            self.table = name;
             self.tree(tree, LeafKind::Entries)?;
         }
         Ok(self)
+    }
+
+    /// Limits [`Self::check_large`] to the values that `is_listed` accepts, given the name of their
+    /// table and their key. The others take no memory. Call this before [`Self::run`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn listing(self, is_listed: LargeValueFilter) -> Self {
+        Self { is_listed, ..self }
+    }
+
+    /// The ranges of the file that neither the audit nor a reader of the unlisted values reads: the
+    /// listed large values, the free pages, and the pages after the last used one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unread_ranges(&self) -> Vec<Range<u64>> {
+        let free = self.free.iter().map(|page| self.offsets(*page, 1));
+        let large = self.large.iter().map(|large| self.offsets(large.page, large.pages));
+        let used = self.meta.last_page + 1;
+        let unused = self.offsets(used, self.in_file.saturating_sub(used));
+        joined(free.chain(large).chain([unused]).filter(|range| !range.is_empty()), 0)
     }
 
     /// Checks all tables, and returns their names and entries. This is for small files.
@@ -162,7 +203,22 @@ impl Audit {
         let mut large = std::mem::take(&mut self.large);
         large.retain(|large| may_delete(&large.key));
         large.cold_sort_by_key(|large| large.page);
-        large.iter().try_for_each(|large| self.check_header(large.page, large.pages))
+        for together in large.chunks(PREFETCHED_VALUES) {
+            self.prefetch(together.iter().map(|large| large.page));
+            together.iter().try_for_each(|large| self.check_header(large.page, large.pages))?;
+        }
+        Ok(())
+    }
+
+    /// Asks for pages that will be read next, so that their waits for the disk overlap.
+    fn prefetch(&self, pages: impl Iterator<Item = usize>) {
+        let in_file = pages.filter(|page| *page < self.in_file);
+        prefetch_ranges(&self.file, in_file.map(|page| self.offsets(page, 1)));
+    }
+
+    fn offsets(&self, first: usize, count: usize) -> Range<u64> {
+        let page_bytes = self.meta.page_bytes as u64;
+        first as u64 * page_bytes..(first + count) as u64 * page_bytes
     }
 
     /// Checks a whole tree against its description: depth, number of entries and flags.
@@ -201,6 +257,8 @@ impl Audit {
             nodes.iter().try_for_each(|node| self.entry(number, node, kind))?;
             return Ok(nodes.len());
         }
+
+        self.prefetch(nodes.iter().map(PageNode::child));
         let mut entries = 0;
         for (at, node) in nodes.iter().enumerate() {
             let from = if at == 0 { bounds.0 } else { Some(node.key) };
@@ -222,7 +280,9 @@ impl Audit {
                 Ok(())
             }
             (LeafKind::Entries, page::LARGE, Some(page)) => {
-                self.large.push(LargeValue { key: node.key.to_vec(), page, pages });
+                if (self.is_listed)(&self.table, node.key) {
+                    self.large.push(LargeValue { key: node.key.to_vec(), page, pages });
+                }
                 self.claim(page, pages)?;
                 if let Some(mut records) = self.records.take() {
                     let value = self
@@ -260,6 +320,7 @@ impl Audit {
                 self.unwritten_pages += 1;
             } else {
                 self.claim(page, 1)?;
+                self.free.push(page);
             }
         }
         Ok(())

@@ -11,7 +11,7 @@ use std::{
     path::Path,
 };
 
-use super::{EnvError, page};
+use super::{EnvError, page, prefetch::prefetch_ranges};
 use crate::disk::{self, Disk, SystemDisk};
 
 /// The file that has all committed data.
@@ -33,6 +33,12 @@ pub fn is_uninitialized(data: &Path) -> bool {
             .filter(|meta| meta.transaction == 0 && length < 2 * meta.page_bytes as u64)
     };
     length < META_BYTES || (length < 16 * META_BYTES && lacks_second_page().is_some())
+}
+
+/// Asks for the meta pages of a file before they are read. The kernel would otherwise take that read
+/// for the start of a sequential one.
+pub(super) fn prefetch_meta_pages(file: &File) {
+    prefetch_ranges(file, std::iter::once(0..META_BYTES));
 }
 
 /// Creates `data.mdb`, unless there is an initialised one, and returns whether it has. `initialize`

@@ -32,7 +32,7 @@ use crate::{
     executor::Executor,
     fault::Step,
     format::{
-        run::{BlockKey, StoredBlock},
+        run::StoredBlock,
         state::{self, SortedRun},
     },
     read::access::report_damage,
@@ -219,13 +219,6 @@ fn rewrite(
     run: SortedRun,
     write: for<'a> fn(WriteJob<'a>, &SortedRun) -> Result<FinishedRun<'a>, CursorError>,
 ) -> Result<bool, ShardError> {
-    if !may_merge(&run, job.store.config.merge_limit_bytes) {
-        // LMDB trusts the pages that it frees, and the pages of so large a run were not audited
-        // when the shard was opened. The lock makes folds wait during the audit. Otherwise a fold
-        // that had to grow the map would wait for the audit, and make all reads wait too.
-        let _writer = job.slot.lock_writes()?;
-        job.shard.env.audit(|key| BlockKey::decode(key).is_some_and(|key| key.run == run.id))?;
-    }
     let old = [run];
     let job = WriteJob { pause: 0, long: Some(&old), ..job };
     replace(job, &old, write(job, &run))
@@ -279,7 +272,7 @@ const fn limits(config: &Config) -> (u64, u64) {
 }
 
 /// Whether a run can ever be merged.
-pub(crate) const fn may_merge(run: &SortedRun, limit: u64) -> bool {
+const fn may_merge(run: &SortedRun, limit: u64) -> bool {
     !run.damaged && run.bytes <= limit
 }
 

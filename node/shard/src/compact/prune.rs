@@ -9,6 +9,10 @@
 //! Invariant: a run is pruned only if a sample of its rows shows that about a quarter are replaced.
 //! Shared times alone are not enough, because a backfill or a repair fills the same times with
 //! other series.
+//!
+//! Each sampled row is looked up in every overlapping run, so a sample of each run would cost the
+//! square of their number. One small sample of the whole shard therefore *screens* the runs first.
+//! It can miss a run only if that run's replaced rows are a small share of the shard.
 
 use std::{ops::Bound, sync::atomic::Ordering, time::Duration};
 
@@ -34,11 +38,16 @@ use crate::{
         series::SeriesId,
         state::SortedRun,
     },
+    lmdb::{AccessPattern, Prefetcher},
     store::{handle::OpenShard, slot::ShardStateSlot},
 };
 
 /// The number of rows in the sample of a run.
 const SAMPLE_ROWS: u64 = 32;
+/// The number of rows that screen a shard. Each run gets its share of them, rounded up.
+const SCREENING_ROWS: u64 = 64;
+/// The number of rows with which a fold screens a run.
+const FOLD_SCREENING_ROWS: u64 = 4;
 /// A run is pruned when one in this many of its rows is replaced.
 const REPLACED_DIVISOR: u64 = 4;
 /// A shard is sampled again when it has grown by its size divided by this. New runs can replace at
@@ -68,7 +77,8 @@ pub(super) fn pick(job: WriteJob<'_>, runs: &[SortedRun]) -> Result<Option<Sorte
     // Among the runs with enough replaced rows, pick the one that frees the most bytes.
     let mut best: Option<(u64, SortedRun)> = None;
     for run in candidates(&job.store.config, runs) {
-        let replaced = sample(job, run)?;
+        let screening_rows = run.bytes.saturating_mul(SCREENING_ROWS).div_ceil(bytes);
+        let replaced = screened_sample(job, run, screening_rows, bytes)?;
         let gain = run.bytes.saturating_mul(replaced);
         if replaced * REPLACED_DIVISOR >= SAMPLE_ROWS && best.is_none_or(|(most, _)| gain > most) {
             best = Some((gain, *run));
@@ -121,7 +131,8 @@ pub(crate) fn look_for_overwrites(
     }
     let draw = |run: &&SortedRun| xxh3_64_with_seed(&run.id.to_le_bytes(), total_bytes(&runs));
     if let Some(run) = candidates(&store.config, &runs).min_by_key(draw) {
-        let replaced = sample(WriteJob::new(store, slot, &shard).urgently(), run)?;
+        let job = WriteJob::new(store, slot, &shard).urgently();
+        let replaced = screened_sample(job, run, FOLD_SCREENING_ROWS, total_bytes(&runs))?;
         slot.is_overwritten.fetch_or(replaced * REPLACED_DIVISOR >= SAMPLE_ROWS, Ordering::Relaxed);
     }
     Ok(())
@@ -158,19 +169,36 @@ fn is_covered(run: &SortedRun, runs: &[SortedRun]) -> bool {
     rows > u128::from(run.rows / (2 * REPLACED_DIVISOR))
 }
 
-/// Counts the replaced rows in a sample of a run. A damaged or sparse block counts as not replaced.
-fn sample(job: WriteJob<'_>, run: &SortedRun) -> Result<u64, ShardError> {
+/// Counts the replaced rows among [`SAMPLE_ROWS`] rows of a run. Returns 0 at once if a smaller
+/// sample of `screening_rows` has none. Another `seed` draws other rows for that one.
+fn screened_sample(
+    job: WriteJob<'_>,
+    run: &SortedRun,
+    screening_rows: u64,
+    seed: u64,
+) -> Result<u64, ShardError> {
+    if screening_rows < SAMPLE_ROWS && sample(job, run, screening_rows, seed)? == 0 {
+        return Ok(0);
+    }
+    sample(job, run, SAMPLE_ROWS, 0)
+}
+
+/// Counts the replaced rows among `rows` random rows of a run. A damaged or sparse block counts as
+/// not replaced.
+fn sample(job: WriteJob<'_>, run: &SortedRun, rows: u64, seed: u64) -> Result<u64, ShardError> {
     let shard = job.shard;
     let versions = shard.versions(run.id)?;
-    let mut overlapping = OverlappingRuns::new(shard, *run);
+    let mut overlapping = OverlappingRuns::new(shard, *run, AccessPattern::Lookup);
     let mut replaced = 0;
-    for (block, offset) in sampled_blocks(shard, run)? {
+    for (block, offset) in sampled_blocks(shard, run, rows, seed)? {
         job.check_cancelled()?;
         job.yield_cpu();
-        let bytes = shard.env.read(|txn, tables| {
+        let bytes = shard.env.read_as(AccessPattern::Lookup, |txn, tables| {
             let bytes =
                 tables.runs.get(txn, &block.encode()).map_err(|error| shard.env.wrap(error))?;
-            Ok::<_, ShardError>(bytes.unwrap_or_default().to_vec())
+            let bytes = bytes.unwrap_or_default();
+            Prefetcher::default().fetch(bytes);
+            Ok::<_, ShardError>(bytes.to_vec())
         })?;
         let groups = shard.decode(block, &bytes, versions.as_ref())?.unwrap_or_default();
         let [rows] = &groups[..] else { continue };
@@ -184,21 +212,28 @@ fn sample(job: WriteJob<'_>, run: &SortedRun) -> Result<u64, ShardError> {
     Ok(replaced)
 }
 
-/// Picks a random byte in each of [`SAMPLE_ROWS`] equal ranges of a run. Returns the block of each
+/// Picks a random byte in each of `count` equal ranges of a run. Returns the block of each
 /// byte, and its offset in that block.
-fn sampled_blocks(shard: &OpenShard, run: &SortedRun) -> Result<Vec<(BlockKey, u64)>, ShardError> {
-    let step = (run.bytes / SAMPLE_ROWS).max(1);
-    let draw =
-        |stratum: u64| stratum * step + xxh3_64_with_seed(&run.id.to_le_bytes(), stratum) % step;
-    let mut drawn = (0..SAMPLE_ROWS).map(draw).peekable();
+fn sampled_blocks(
+    shard: &OpenShard,
+    run: &SortedRun,
+    count: u64,
+    seed: u64,
+) -> Result<Vec<(BlockKey, u64)>, ShardError> {
+    let step = (run.bytes / count).max(1);
+    let random = |stratum: u64| xxh3_64_with_seed(&run.id.to_le_bytes(), seed + stratum);
+    let mut drawn = (0..count).map(|stratum| stratum * step + random(stratum) % step).peekable();
+
     let first = BlockKey::before_blocks(run.id).encode();
-    shard.env.read(|txn, tables| {
+    let mut prefetcher = Prefetcher::default();
+    shard.env.read_as(AccessPattern::Lookup, |txn, tables| {
         let wrap = |error| ShardError::from(shard.env.wrap(error));
         let mut blocks = Vec::new();
         let mut start = 0;
         let after = (Bound::Excluded(&first[..]), Bound::Unbounded);
         for entry in tables.runs.range(txn, &after).map_err(wrap)? {
             let (key, bytes) = entry.map_err(wrap)?;
+            prefetcher.fetch(key);
             let Some(key) = BlockKey::decode(key).filter(|key| key.run == run.id) else { break };
             let end = start + bytes.len() as u64;
             while let Some(byte) = drawn.next_if(|byte| *byte < end) {
@@ -217,7 +252,7 @@ pub(super) fn write<'a>(
 ) -> Result<FinishedRun<'a>, CursorError> {
     let shard = job.shard;
     let versions = shard.versions(old.id)?;
-    let mut overlapping = OverlappingRuns::new(shard, *old);
+    let mut overlapping = OverlappingRuns::new(shard, *old, AccessPattern::Bulk);
     let writer = SortedRunWriter::for_rest(job, shard, old)?;
     let mut rest = SurvivingRows {
         assembler: RowGroupAssembler::new(writer, RowGroupLimits::of(&shard.config)),

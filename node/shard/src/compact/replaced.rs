@@ -7,7 +7,10 @@
 //! replaces nothing. Each overlapping run has one block in memory, which stays decoded as far as
 //! the memory of a merge allows.
 
-use std::{cell::OnceCell, ops::Range};
+use std::{
+    cell::OnceCell,
+    ops::{Range, RangeInclusive},
+};
 
 use quorate_protocol::batch::{Column, Presence};
 
@@ -19,7 +22,7 @@ use crate::{
         series::SeriesId,
         state::SortedRun,
     },
-    lmdb::EnvError,
+    lmdb::{AccessPattern, EnvError, Prefetcher},
     store::handle::OpenShard,
 };
 
@@ -29,6 +32,8 @@ pub(super) struct OverlappingRuns<'a> {
     shard: &'a OpenShard,
     /// The run whose rows are examined.
     examined_run: SortedRun,
+    /// Whether the caller asks about few rows, or about all.
+    pattern: AccessPattern,
     others: Vec<OverlapCursor>,
 }
 
@@ -36,6 +41,7 @@ pub(super) struct OverlappingRuns<'a> {
 struct OverlapCursor {
     run: SortedRun,
     versions: Option<VersionTable>,
+    pattern: AccessPattern,
     /// The block with the run's rows from the position up to `next_block_start`.
     block: Option<LazyBlock>,
     /// The series and the time at which the next block begins.
@@ -60,8 +66,8 @@ pub(super) const fn overlaps(run: &SortedRun, other: &SortedRun) -> bool {
 }
 
 impl<'a> OverlappingRuns<'a> {
-    pub(super) const fn new(shard: &'a OpenShard, of: SortedRun) -> Self {
-        Self { shard, examined_run: of, others: Vec::new() }
+    pub(super) const fn new(shard: &'a OpenShard, of: SortedRun, pattern: AccessPattern) -> Self {
+        Self { shard, examined_run: of, pattern, others: Vec::new() }
     }
 
     /// For each row of a block, whether it is replaced. Only the rows of `spans` are examined.
@@ -98,6 +104,7 @@ impl<'a> OverlappingRuns<'a> {
                 self.others.push(OverlapCursor {
                     run: *run,
                     versions,
+                    pattern: self.pattern,
                     block: None,
                     next_block_start: (0, i64::MIN),
                 });
@@ -128,7 +135,7 @@ impl OverlapCursor {
         while from < end {
             let time = old.times[from];
             if (series, time) >= self.next_block_start {
-                self.seek(shard, series, time)?;
+                self.seek(shard, series, time..=old.times[end - 1])?;
             }
             let to = if self.next_block_start.0 == series {
                 before(self.next_block_start.1)
@@ -145,22 +152,43 @@ impl OverlapCursor {
         Ok(())
     }
 
-    /// Moves to the block that would have a row of this series and time.
-    fn seek(&mut self, shard: &OpenShard, series: SeriesId, start: i64) -> Result<(), EnvError> {
-        let at = BlockKey { run: self.run.id, series, start };
+    /// Moves to the block that would have a row of this series at the first of these times. If the
+    /// block's header shows other times, the rest of it is not read. One late row makes a whole run
+    /// overlap others, but hardly any of its blocks.
+    fn seek(
+        &mut self,
+        shard: &OpenShard,
+        series: SeriesId,
+        times: RangeInclusive<i64>,
+    ) -> Result<(), EnvError> {
+        let at = BlockKey { run: self.run.id, series, start: *times.start() };
+        let reaches_times = |bytes: &[u8]| {
+            BlockView::claimed_range(bytes)
+                .is_some_and(|(first, last)| first <= *times.end() && last >= *times.start())
+        };
         let ours = |key: &[u8]| {
             BlockKey::decode(key)
                 .filter(|block_key| block_key.run == at.run && block_key.series > 0)
         };
-        let (found, next) = shard.env.read(|txn, tables| {
+        let (found, next) = shard.env.read_as(self.pattern, |txn, tables| {
             let wrap = |error| shard.env.wrap(error);
             let found = tables.runs.get_lower_than_or_equal_to(txn, &at.encode()).map_err(wrap)?;
             let next = tables.runs.get_greater_than(txn, &at.encode()).map_err(wrap)?;
-            let found = found.and_then(|(key, bytes)| Some((ours(key)?, bytes.to_vec())));
+            let found = found.and_then(|(key, bytes)| {
+                let key = ours(key).filter(|_| reaches_times(bytes))?;
+                Prefetcher::default().fetch(bytes);
+                Some((key, bytes.to_vec()))
+            });
             Ok::<_, EnvError>((found, next.and_then(|(key, _)| ours(key))))
         })?;
         self.next_block_start =
             next.map_or((SeriesId::MAX, i64::MAX), |key| (key.series, key.start));
+
+        // A skipped block may still matter for later times or series, so those seek again.
+        if found.is_none() {
+            let after_times = (series, times.end().saturating_add(1));
+            self.next_block_start = self.next_block_start.min(after_times);
+        }
         self.block = found.and_then(|(key, bytes)| {
             let view = BlockView::parse(&bytes).ok().filter(|view| !view.is_sparse())?;
             let spans = view.spans().to_vec();

@@ -16,7 +16,7 @@ use quorate_protocol::batch::codec::{Reader, put_bytes, put_varint};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::compressed;
-use crate::lmdb::Table;
+use crate::lmdb::{Prefetcher, Table};
 
 /// No plain key begins with these bytes.
 pub(crate) const PREFIX: [u8; 8] = [0; 8];
@@ -177,6 +177,7 @@ pub(crate) struct PackedEntries<'txn> {
     table: Table,
     /// The current page with its key, and the position of the next entry.
     at: Option<(&'txn [u8], Rc<PackedPage>, usize)>,
+    prefetcher: Prefetcher,
 }
 
 impl<'txn> PackedEntries<'txn> {
@@ -189,7 +190,7 @@ impl<'txn> PackedEntries<'txn> {
         if let (Some(_), Bound::Included(key) | Bound::Excluded(key)) = (found, from) {
             found = page_of(txn, table, key)?.or(found);
         }
-        let mut entries = Self { txn, table: *table, at: None };
+        let mut entries = Self { txn, table: *table, at: None, prefetcher: Prefetcher::default() };
         if let Some((key, value)) = found {
             let page = PackedPage::read(key, value)?;
             let position = page.position(from);
@@ -206,7 +207,8 @@ impl<'txn> PackedEntries<'txn> {
             let next = self
                 .table
                 .get_greater_than(self.txn, key)?
-                .filter(|&(next_key, _)| is_page(next_key));
+                .filter(|&(next_key, _)| is_page(next_key))
+                .inspect(|(_, value)| self.prefetcher.fetch(value));
             self.at = next
                 .map(|(key, value)| PackedPage::read(key, value).map(|page| (key, page, 0)))
                 .transpose()?;
@@ -229,6 +231,7 @@ pub(crate) struct AllEntries<'txn> {
     /// The next plain entry, once it was read.
     next: Option<Option<(&'txn [u8], &'txn [u8])>>,
     is_from_page: bool,
+    prefetcher: Prefetcher,
 }
 
 impl<'txn> AllEntries<'txn> {
@@ -247,6 +250,7 @@ impl<'txn> AllEntries<'txn> {
             plain,
             next: None,
             is_from_page: false,
+            prefetcher: Prefetcher::default(),
         })
     }
 
@@ -262,6 +266,7 @@ impl<'txn> AllEntries<'txn> {
         let packed = self.packed.peek()?.filter(is_first);
         self.is_from_page = packed.is_some();
         let Some((key, value)) = packed else {
+            let plain = plain.inspect(|(key, _)| self.prefetcher.fetch(key));
             return Ok(plain.map(|(key, value)| (key.into(), value.into())));
         };
         let entry = (key.to_vec().into(), value.to_vec().into());

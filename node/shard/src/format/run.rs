@@ -8,14 +8,14 @@
 
 use std::ops::Bound;
 
-use heed::{RoTxn, RwTxn};
+use heed::{MdbError, RoTxn, RwTxn};
 
 use super::{
     block::{BlockView, RowGroup, SharedEntries, SharedRunParts},
     checksum::{TableChecksum, TableId},
     series::SeriesId,
 };
-use crate::lmdb::Table;
+use crate::lmdb::{Prefetcher, Table};
 
 pub(crate) const KEY_LEN: usize = 20;
 /// Flipping this bit makes signed times sort correctly as unsigned bytes.
@@ -84,7 +84,8 @@ pub(crate) struct RunEntries<'a> {
 impl SharedEntries for RunEntries<'_> {
     fn get(&self, slot: i64) -> Option<&[u8]> {
         // LMDB fails here only on damaged pages, and then the block that asks counts as damaged.
-        self.runs.get(self.txn, &BlockKey::shared(self.run, slot).encode()).ok()?
+        let entry = self.runs.get(self.txn, &BlockKey::shared(self.run, slot).encode()).ok()?;
+        entry.inspect(|entry| Prefetcher::default().fetch(entry))
     }
 }
 
@@ -140,11 +141,12 @@ pub(crate) fn block_after(
 }
 
 /// Deletes blocks of runs that are not kept, up to about `max_bytes` of them. Returns the change of
-/// the checksum.
+/// the checksum. It fails at a block that `may_free` refuses.
 pub(crate) fn delete_dead(
     txn: &mut RwTxn<'_>,
     runs: &Table,
     is_kept: &dyn Fn(u32) -> bool,
+    may_free: &dyn Fn(&[u8]) -> bool,
     max_bytes: usize,
 ) -> heed::Result<TableChecksum> {
     let mut dead_keys = Vec::new();
@@ -166,6 +168,9 @@ pub(crate) fn delete_dead(
                 let (key, block) = entry?;
                 if BlockKey::decode(key).is_none_or(|key| key.run != found.run) {
                     break;
+                }
+                if !may_free(block) {
+                    return Err(MdbError::Corrupted.into());
                 }
                 dead_keys.push(key.to_vec());
                 change.remove(TableId::Runs, key, block);

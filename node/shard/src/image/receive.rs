@@ -31,7 +31,7 @@ use quorate_protocol::{
     point::key::is_series_key,
 };
 
-use super::{DATA_FILE, checksum};
+use super::{DATA_FILE, FileHasher};
 use crate::{
     Config, ShardError, ShardStore, StoreState,
     compact::draft::move_file,
@@ -194,7 +194,7 @@ impl StoreState {
         let file = ignore_poison(incoming.file.write()).take();
         let file = file.ok_or_else(|| incoming.refuse("its upload has ended"))?;
         let directory = &incoming.directory;
-        if checksum(&directory.join(DATA_FILE))? != (incoming.bytes, expected) {
+        if FileHasher::open(directory.join(DATA_FILE))?.finish()? != (incoming.bytes, expected) {
             return Err(incoming.refuse("it does not match its checksum"));
         }
 

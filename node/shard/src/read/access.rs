@@ -2,6 +2,9 @@
 //!
 //! Invariants: a read pins its shard only for one transaction, which takes some milliseconds. It
 //! fails if the shard is dropped or loses data meanwhile.
+//!
+//! A query begins with [lookups](AccessPattern::Lookup), which read only the pages that it needs. If
+//! it keeps waiting for single pages, it continues with the kernel's read-around.
 
 use std::{path::Path, sync::Arc};
 
@@ -21,12 +24,16 @@ use crate::{
     error::ShardError,
     fault::Step,
     format::{run::BlockKey, state::SortedRun},
+    lmdb::{AccessPattern, DiskWaits},
     store::{
         handle::{OpenShard, ShardTables},
         outline::StoredOutline,
         slot::ShardStateSlot,
     },
 };
+
+/// The number of page faults, each for a single page, after which a read stops using lookups.
+const MAX_UNFORESEEN_FAULTS: u64 = 32;
 
 /// One read transaction of a shard, with the state that a read needs during it.
 #[derive(Clone, Copy)]
@@ -81,6 +88,8 @@ pub struct Access {
     losses: u64,
     /// Whether the read has called [`OpenShard::check_for_scan`], which it does only once.
     is_checked: bool,
+    /// The page faults of the read that no prefetching has foreseen.
+    unforeseen_faults: u64,
     /// The time slice in which the read works.
     pub(super) time_slice: TimeSlice,
 }
@@ -102,7 +111,16 @@ impl Access {
         let losses = slot.as_ref().map_or(0, |slot| slot.losses());
         let store = Arc::clone(store);
         let time_slice = TimeSlice::default();
-        Ok(Self { store, id, slot, deletions, losses, is_checked: false, time_slice })
+        Ok(Self {
+            store,
+            id,
+            slot,
+            deletions,
+            losses,
+            is_checked: false,
+            unforeseen_faults: 0,
+            time_slice,
+        })
     }
 
     /// The deletions that may cover stored values now.
@@ -145,6 +163,23 @@ impl Access {
         outline.map_err(|error| self.store.stop_if_damaged(slot, error))
     }
 
+    /// Opens the shard, and asks for the pages that every read of it needs. This call blocks.
+    pub(super) fn prefetch(&self) {
+        if let Ok(Some(shard)) = self.store.open.pin(self.id) {
+            shard.env.prefetch_if_cold();
+        }
+    }
+
+    /// Only the end of a time slice bounds the faults of one transaction, so a read without one,
+    /// such as that of a repair, never uses lookups.
+    fn pattern(&self) -> AccessPattern {
+        if self.time_slice.is_timed() && self.unforeseen_faults < MAX_UNFORESEEN_FAULTS {
+            AccessPattern::Lookup
+        } else {
+            AccessPattern::Bulk
+        }
+    }
+
     /// Fails if the shard has lost data since the read was admitted.
     pub(super) fn check_losses(&self) -> Result<(), ShardError> {
         let has_lost = self.slot.as_ref().is_some_and(|slot| slot.losses() != self.losses);
@@ -168,16 +203,20 @@ impl Access {
         let mut result = None;
         if let Some(pin) = self.store.open.pin(self.id).map_err(stop)? {
             let shard: &OpenShard = &pin;
-            if !std::mem::replace(&mut self.is_checked, true) {
+            let is_first = !std::mem::replace(&mut self.is_checked, true);
+            if is_first {
                 shard.check_for_scan(slot).map_err(stop)?;
             }
+
+            // Most reads end with their first transaction, and need not pay for counting.
+            let waits = (!is_first).then(DiskWaits::watch);
 
             let id = self.id;
             let pending = self.pending();
             let time_slice = &self.time_slice;
             let memory = self.store.reads();
 
-            let read = shard.env.read(|txn, tables| {
+            let read = shard.env.read_as(self.pattern(), |txn, tables| {
                 let runs = &shard.state_in(txn, tables)?.runs;
                 let read = body(ShardSnapshot {
                     id,
@@ -192,6 +231,7 @@ impl Access {
                 read.map_err(|error| ShardError::from(shard.env.wrap(error)))
             });
             result = Some(read.map_err(stop)?);
+            self.unforeseen_faults += waits.map_or(0, |waits| waits.unforeseen_faults());
         }
 
         self.check_losses().map(|()| result)

@@ -20,6 +20,7 @@ use crate::format::{
     run::{BlockKey, RunEntries},
     state::SortedRun,
 };
+use crate::lmdb::Prefetcher;
 
 /// The costs of interrupting the walk, of opening a block, and of finding the key for an id. The
 /// unit is the visit of an idle series.
@@ -41,6 +42,7 @@ pub(super) struct ActiveSeriesSearch {
     idle_series_visited: u64,
     /// The value of `idle_series_visited` at which the next step is due.
     next_step_at: u64,
+    prefetcher: Prefetcher,
 }
 
 /// The position of the search in one run.
@@ -88,6 +90,7 @@ impl ActiveSeriesSearch {
             found: IdSet::default(),
             idle_series_visited: 0,
             next_step_at: due,
+            prefetcher: Prefetcher::default(),
         })
     }
 
@@ -114,6 +117,7 @@ impl ActiveSeriesSearch {
         while let Some(cursor) = self.runs.last_mut() {
             let next = at.tables.runs.get_greater_than(at.txn, &cursor.after.encode())?;
             let Some((key, bytes)) = next else { return Ok(ActiveSearchStep::Abandoned) };
+            self.prefetcher.fetch(bytes);
             let Some(view) = cursor.accept(key, bytes) else {
                 return Ok(ActiveSearchStep::Abandoned);
             };

@@ -23,7 +23,12 @@ use quorate_protocol::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{filter::ScanFilter, memory::Lease, scan::Scan};
+use super::{
+    concurrent::ConcurrentShards,
+    filter::ScanFilter,
+    memory::{CACHE_BYTES, Lease},
+    scan::Scan,
+};
 use crate::{
     ShardStore,
     error::{ScanError, ShardError},
@@ -204,12 +209,14 @@ impl ShardStore {
         shards: Vec<ShardId>,
     ) -> Result<Vec<Option<u128>>, ShardError> {
         let inner = Arc::clone(&self.inner);
-        let stored = move |shard: ShardId| {
-            let plan = inner.plan_digest(shard, &DigestFilter::default());
-            let is_whole = inner.slot(shard).is_some_and(|slot| !slot.is_lacking());
-            (is_whole && plan.unread.is_empty()).then_some(plan.stored_sum.digest)
+        let read = move || {
+            ConcurrentShards::new(&inner, CACHE_BYTES, false).all(shards, |shard| {
+                let plan = inner.plan_digest(shard, &DigestFilter::default());
+                let is_whole = inner.slot(shard).is_some_and(|slot| !slot.is_lacking());
+                (is_whole && plan.unread.is_empty()).then_some(plan.stored_sum.digest)
+            })
         };
-        Ok(self.inner.run_read(move || shards.into_iter().map(stored).collect()).await?)
+        Ok(self.inner.run_read(read).await?)
     }
 
     /// The digests of all buckets that have values, ascending by part and start. This call blocks.

@@ -18,9 +18,11 @@ use quorate_protocol::{
     point::key::escape_measurement,
 };
 
+use super::{concurrent::ConcurrentShards, memory::CACHE_BYTES};
 use crate::{
     ShardStore, StoreState,
     error::ShardError,
+    lmdb::AccessPattern,
     store::{
         outline::{self, StoredOutline},
         slot::ShardStateSlot,
@@ -74,10 +76,13 @@ impl ShardStore {
             return Ok(known.into_iter().flatten().collect());
         }
         let inner = Arc::clone(&self.inner);
-        let complete = move |(id, known): (ShardId, Option<FirstKey>)| {
-            known.unwrap_or_else(|| inner.stored_first(id, &query))
+        let read = move || {
+            let complete = |(id, known): (ShardId, Option<FirstKey>)| {
+                known.unwrap_or_else(|| inner.stored_first(id, &query))
+            };
+            let shards = shards.into_iter().zip(known).collect();
+            ConcurrentShards::new(&inner, CACHE_BYTES, false).all(shards, complete)
         };
-        let read = move || shards.into_iter().zip(known).map(complete).collect();
         Ok(self.inner.run_read(read).await?)
     }
 }
@@ -110,7 +115,7 @@ impl StoreState {
             return Ok(first);
         }
         shard.check_for_scan(slot)?;
-        shard.env.read(|txn, tables| {
+        shard.env.read_as(AccessPattern::Lookup, |txn, tables| {
             let first = outline::first_key(txn, tables, query.measurement.as_deref());
             first.map_err(|error| shard.env.wrap(error).into())
         })

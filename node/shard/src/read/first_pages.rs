@@ -1,5 +1,5 @@
 //! Reads the first pages of several shards in one job, because handing each shard to a thread would
-//! cost more than reading it.
+//! cost more than reading it. Only shards that must come from the disk are worth further threads.
 //!
 //! A *page* is one portion of a read's results. A *quick seat* is a reservation of memory in the
 //! admission class for short reads, and a *time slice* is one turn on a blocking thread.
@@ -27,13 +27,14 @@ use quorate_protocol::{
 use super::{
     access::Access,
     admission::Class,
+    concurrent::ConcurrentShards,
     evaluate::Selecting,
     list::Listing,
     memory::Lease,
     paged::{PagedRead, SteppedRead},
     time_slice::TimeSlice,
 };
-use crate::ShardStore;
+use crate::{ShardStore, StoreState};
 
 /// The number of steps that a shard gets for its first page. The first number applies until a shard
 /// has produced no page, and the second from then on, because the work on such a shard is wasted.
@@ -98,6 +99,7 @@ impl ShardStore {
             bytes: 0,
             max_total_bytes: headroom,
             lease: self.lease(),
+            is_cold: false,
         };
         while reading.left.len() > 0 && reading.bytes < reading.max_total_bytes {
             let page_bytes = Selecting::page_bytes(request.page_bytes);
@@ -108,7 +110,9 @@ impl ShardStore {
                 break;
             }
             let request = Arc::clone(request);
-            let time_slice = seat.run(move |time_slice| reading.advance(&request, &time_slice));
+            let store = Arc::clone(&self.inner);
+            let time_slice =
+                seat.run(move |time_slice| reading.advance(&store, &request, &time_slice));
             let Ok(rest) = time_slice.await else { return (Vec::new(), self.lease()) };
             reading = rest;
         }
@@ -126,22 +130,27 @@ struct FirstPagesJob {
     /// entry alone may be many times as large.
     max_total_bytes: usize,
     lease: Lease,
+    /// Whether a shard had to come from the disk.
+    is_cold: bool,
 }
 
 impl FirstPagesJob {
     /// Reads shards until the time slice is over. This call blocks.
-    fn advance(mut self, request: &FirstPages, time_slice: &TimeSlice) -> Self {
-        while self.bytes < self.max_total_bytes
-            && let Some(access) = self.left.next()
-        {
+    fn advance(mut self, store: &StoreState, request: &FirstPages, time_slice: &TimeSlice) -> Self {
+        let read_bytes = store.reads().read_bytes(Selecting::page_bytes(request.page_bytes));
+        let shard_bytes = read_bytes.saturating_add(request.answer_bytes);
+        let mut shards = ConcurrentShards::new(store, shard_bytes, self.is_cold);
+
+        while self.bytes < self.max_total_bytes && self.left.len() > 0 {
             // Each shard gets a whole time slice.
             let steps = STEPS_PER_SHARD[usize::from(self.pages.iter().any(Option::is_none))];
-            let page = access.and_then(|access| request.read(access, time_slice.timed(), steps));
-            let entries = page.iter().flat_map(|page| &page.entries);
+            let read = |access: Option<Access>| request.read(access?, time_slice.timed(), steps);
+            let mut pages = shards.next(&mut self.left, read);
+            let entries = pages.iter().flatten().flat_map(|page| &page.entries);
             self.bytes += entries.map(Bytes::len).sum::<usize>();
-            self.pages.push(page);
+            self.pages.append(&mut pages);
 
-            // The lease also covers copies of the pages. Without spare memory, keep this page but
+            // The lease also covers copies of the pages. Without spare memory, keep these pages but
             // read no further shard.
             let leased = 3 * self.bytes.saturating_sub(UNLEASED_BYTES);
             if !self.lease.cover(leased) {
@@ -153,6 +162,8 @@ impl FirstPagesJob {
                 break;
             }
         }
+
+        self.is_cold = shards.is_cold();
         self
     }
 }

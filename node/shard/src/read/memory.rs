@@ -15,9 +15,10 @@
 
 use quorate_memory::{Counter, Purpose, Share, can_allocate, is_tight};
 use quorate_protocol::select::{ANSWER_BYTES, Condition};
+use tokio::sync::Semaphore;
 
 use super::{
-    admission::ReadAdmission, list::name_cache::NameCache, selections::SelectionCache,
+    admission::ReadAdmission, concurrent, list::name_cache::NameCache, selections::SelectionCache,
     window_cache::WindowCache,
 };
 use crate::{Config, ShardStore, StoreState};
@@ -40,6 +41,8 @@ pub(crate) struct ReadMemory {
     /// The memory for the indexes of fresh batches.
     pub(crate) indexed: Counter,
     pub(super) seats: ReadAdmission,
+    /// The further threads of reads that wait for the disk; see [`concurrent`].
+    pub(super) cold_threads: Semaphore,
     pub(super) selections: SelectionCache,
     pub(crate) names: NameCache,
     pub(crate) windows: WindowCache,
@@ -57,6 +60,7 @@ impl ReadMemory {
             indexed: Counter::new((config.fresh_bytes / 2).min(share(30) as u64) as usize),
             // Each of the three classes of seats gets this much.
             seats: ReadAdmission::new(share(15)),
+            cold_threads: Semaphore::new(concurrent::MAX_THREADS),
             selections: SelectionCache::new(share(8)),
             names: NameCache::new(share(10)),
             windows: WindowCache::default(),

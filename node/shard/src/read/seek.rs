@@ -18,10 +18,28 @@ pub(super) struct LocatedBlock<'txn> {
     pub(super) end: Option<i64>,
     /// The first series of the run's next block.
     pub(super) until: SeriesId,
+    /// The key and the bytes of the block from which `end` comes.
+    next: Option<(BlockKey, &'txn [u8])>,
+}
+
+impl LocatedBlock<'_> {
+    /// Checks the time in the next block's key, because the read may end at that time and never
+    /// open the block.
+    pub(super) fn confirm_end(&self) -> heed::Result<()> {
+        if let Some((next, bytes)) = self.next
+            && BlockView::claimed_start(bytes) != Some(next.start)
+            && let Ok(view) = BlockView::parse(bytes)
+            && view.spans().len() == 1
+        {
+            confirm_start(next, view.time_range().0)?;
+        }
+        Ok(())
+    }
 }
 
 /// Finds the block of a run that may have the series' rows from time `from` on. That is the block
-/// that covers `from`, or else the next one.
+/// that covers `from`, or else the next one. It reads no block, so the caller must call
+/// [`LocatedBlock::confirm_end`].
 pub(super) fn seek<'txn>(
     txn: &'txn RoTxn<'_>,
     tables: &ShardTables,
@@ -55,17 +73,7 @@ pub(super) fn seek<'txn>(
     let until = next.map_or(SeriesId::MAX, |(next, _)| next.series);
     let next = next.filter(|(next, _)| next.series == key.series);
 
-    // Check the time in the next block's key now, because the read may end at that time and never
-    // open the block.
-    if let Some((next, bytes)) = next
-        && BlockView::claimed_start(bytes) != Some(next.start)
-        && let Ok(view) = BlockView::parse(bytes)
-        && view.spans().len() == 1
-    {
-        confirm_start(next, view.time_range().0)?;
-    }
-
-    Ok(Some(LocatedBlock { key, bytes, end: next.map(|(next, _)| next.start), until }))
+    Ok(Some(LocatedBlock { key, bytes, end: next.map(|(next, _)| next.start), until, next }))
 }
 
 /// Fails unless the key of an intact block has the time of its first row. A wrong key also misleads

@@ -44,6 +44,7 @@ use crate::{
         series::SeriesId,
         state::SortedRun,
     },
+    lmdb::Prefetcher,
     store::handle::{OpenShard, ShardTables},
 };
 
@@ -70,6 +71,8 @@ pub(super) struct DecodedBlocks {
     windows: Lease,
     /// The memory of the largest window so far, in bytes.
     largest_window_bytes: usize,
+    /// The read-ahead for the blocks of each run, by its id.
+    prefetchers: BTreeMap<u32, Prefetcher>,
 }
 
 impl DecodedBlocks {
@@ -85,6 +88,7 @@ impl DecodedBlocks {
             times,
             windows: memory.lease(),
             largest_window_bytes: 0,
+            prefetchers: BTreeMap::new(),
         }
     }
 
@@ -489,19 +493,24 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
         let time = if newest_first { left.end - 1 } else { left.start };
         let found = seek(self.txn, self.tables, of.run.id, series, time)?;
         self.bytes += SEEK_BYTES;
+        let Some(found) = found else { return Ok(()) };
 
         // A block that starts after the wanted times is skipped, but only if its header confirms
         // the time in its key, which has no checksum.
-        let matters = |found: &LocatedBlock<'_>| {
-            if found.key.series == series {
-                found.key.start < left.end
-                    || BlockView::claimed_start(found.bytes) != Some(found.key.start)
-            } else {
-                // A block that begins with another series matters only if it may be a packed block.
-                of.last_solo_block != Some(found.key) && found.end.is_none()
-            }
+        let matters = if found.key.series == series {
+            found.key.start < left.end
+                || BlockView::claimed_start(found.bytes) != Some(found.key.start)
+        } else {
+            // A block that begins with another series matters only if it may be a packed block.
+            of.last_solo_block != Some(found.key) && found.end.is_none()
         };
-        found.filter(matters).map_or(Ok(()), |found| self.open(at, series, found))
+
+        // The block is asked for first, so that it arrives together with the header of the next.
+        if matters {
+            self.blocks.prefetchers.entry(of.run.id).or_default().fetch(found.bytes);
+        }
+        found.confirm_end()?;
+        if matters { self.open(at, series, found) } else { Ok(()) }
     }
 
     /// Makes a block the position of its run. A packed block is decoded at once, and cached.
@@ -511,7 +520,7 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
         self.bytes += found.bytes.len();
         let versions = self.shard.versions_in(self.txn, self.tables, of.run.id)?;
 
-        let LocatedBlock { key, bytes, end, until } = found;
+        let LocatedBlock { key, bytes, end, until, .. } = found;
         let damaged = || Arc::new(UnreadableBlock { key, bytes: bytes.to_vec(), end });
 
         let view = BlockView::parse(bytes)

@@ -56,7 +56,7 @@ impl TimeSlice {
     }
 
     /// A time slice of limited time for the same caller, which begins now.
-    pub(super) fn timed(&self) -> Self {
+    pub(crate) fn timed(&self) -> Self {
         let caller = self.0.caller.clone();
         let begun = Some(Instant::now());
         Self(Arc::new(TimeSliceState { caller, started_at: begun, ..TimeSliceState::default() }))
@@ -66,6 +66,11 @@ impl TimeSlice {
     #[cfg(test)]
     pub(crate) fn spent() -> Self {
         Self(Arc::new(TimeSliceState { is_over: true.into(), ..TimeSliceState::default() }))
+    }
+
+    /// Whether the time slice ends by the clock.
+    pub(super) fn is_timed(&self) -> bool {
+        self.0.started_at.is_some()
     }
 
     /// Whether the caller has gone, so that no result is needed.

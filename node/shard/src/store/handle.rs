@@ -36,7 +36,10 @@ use crate::{
         state::{self, SortedRun, StateRecord},
         summary::{self, FileStamp, PurgeMark, ShardSummary},
     },
-    lmdb::{EnvError, EnvLimits, Environment, Table, is_uninitialized, remove_lock},
+    lmdb::{
+        AccessPattern, EnvError, EnvLimits, Environment, Prefetcher, Table, is_uninitialized,
+        remove_lock,
+    },
     write::series_cache::{SeriesCache, SeriesCacheContext},
 };
 
@@ -98,6 +101,15 @@ impl ShardEnv {
         body: impl FnOnce(&RoTxn<'_>, &ShardTables) -> Result<T, E>,
     ) -> Result<T, E> {
         self.0.read(|txn, opened| body(txn, &ShardTables::new(opened)))
+    }
+
+    /// See [`Environment::read_as`].
+    pub(crate) fn read_as<T, E: From<EnvError>>(
+        &self,
+        pattern: AccessPattern,
+        body: impl FnOnce(&RoTxn<'_>, &ShardTables) -> Result<T, E>,
+    ) -> Result<T, E> {
+        self.0.read_as(pattern, |txn, opened| body(txn, &ShardTables::new(opened)))
     }
 
     /// See [`Environment::read_long`].
@@ -227,7 +239,7 @@ impl OpenShard {
         }
 
         let shard = Self::of(env, path, config, opening)?;
-        let next = shard.env.read(|txn, tables| {
+        let next = shard.env.read_as(AccessPattern::Lookup, |txn, tables| {
             series::next_id(txn, tables).map_err(|error| shard.env.wrap(error))
         })?;
         if shard.env.is_writable() && !shard.state()?.runs.is_empty() {
@@ -333,7 +345,7 @@ impl OpenShard {
 
     /// The size of the stored data.
     pub(crate) fn stored(&self) -> Result<StoredSize, ShardError> {
-        self.env.read(|txn, tables| {
+        self.env.read_as(AccessPattern::Lookup, |txn, tables| {
             let state = self.state_in(txn, tables)?;
             let series = series::count(txn, tables).map_err(|e| self.env.wrap(e))?;
             self.series_count.store(series, Ordering::Relaxed);
@@ -377,7 +389,7 @@ impl OpenShard {
         // outdated.
         let writes = self.finished_writes.load(Ordering::Acquire);
         self.check_if_small()?;
-        let outline = Arc::new(self.env.read(|txn, tables| {
+        let outline = Arc::new(self.env.read_as(AccessPattern::Lookup, |txn, tables| {
             let runs = self.state_in(txn, tables)?.runs;
             StoredOutline::of(txn, tables, &runs)
                 .map_err(|error| ShardError::from(self.env.wrap(error)))
@@ -412,7 +424,7 @@ impl OpenShard {
     /// Whether there are blocks of a dead run, which is neither live nor being written. `among`
     /// limits the search to some runs.
     pub(crate) fn has_dead(&self, among: Option<&[SortedRun]>) -> Result<bool, ShardError> {
-        self.env.read(|txn, tables| {
+        self.env.read_as(AccessPattern::Lookup, |txn, tables| {
             let state = self.state_in(txn, tables)?;
             let is_kept = |run| self.is_kept(&state, among, run);
             Ok(run::has_dead(txn, &tables.runs, &is_kept).map_err(|error| self.env.wrap(error))?)
@@ -451,7 +463,8 @@ impl OpenShard {
             // If the record is damaged, no run is known to be dead.
             let Some(state) = state::read(txn, tables)? else { return Ok(()) };
             let is_kept = |run| self.is_kept(&state, among, run);
-            run::delete_dead(txn, &tables.runs, &is_kept, max)?.record(txn, tables)
+            let may_free = |block: &[u8]| self.env.may_free(block);
+            run::delete_dead(txn, &tables.runs, &is_kept, &may_free, max)?.record(txn, tables)
         })
     }
 
@@ -470,6 +483,7 @@ impl OpenShard {
             Some(Some(None)) | None => {}
         }
         let value = tables.runs.get(txn, &BlockKey::versions(run).encode())?;
+        let value = value.inspect(|value| Prefetcher::default().fetch(value));
         // If the table is damaged, the blocks that need it count as damaged.
         let table = value.and_then(|value| VersionTable::decode(value).ok());
         let shared = table.clone().map(Arc::new);
@@ -520,7 +534,7 @@ impl OpenShard {
 
     /// The state record.
     pub(crate) fn state(&self) -> Result<StateRecord, ShardError> {
-        self.env.read(|txn, tables| self.state_in(txn, tables))
+        self.env.read_as(AccessPattern::Lookup, |txn, tables| self.state_in(txn, tables))
     }
 
     /// The state record as a transaction sees it.

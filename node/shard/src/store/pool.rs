@@ -279,7 +279,7 @@ impl OpenShards {
     fn check(&self, registry: RegistryGuard<'_>, id: ShardId) -> Result<(), ShardError> {
         let _claim = self.claim(registry, id, false);
         let is_stored = markers::is_stored(&self.marker(id));
-        verify::check_closed(&self.path(id), is_stored, self.config.merge_limit_bytes)?;
+        verify::check_closed(&self.path(id), is_stored)?;
         self.lock().checked.insert(id);
         Ok(())
     }

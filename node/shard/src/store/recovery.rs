@@ -248,6 +248,7 @@ impl ShardStore {
             slots,
             sorted_slots: Mutex::default(),
             read_memory: OnceLock::new(),
+            page_cache: Mutex::default(),
             budget,
             fold_memory: FoldMemory::new(&config),
             verification_permits: Arc::new(Semaphore::new(config.verifications())),

@@ -14,7 +14,7 @@ use crate::{
     Config, EnvError, Listing, ScanFilter, Selecting, ShardError, ShardStore, TagFilter, TagTest,
     TimeSlice,
     format::{checksum, run::BlockKey},
-    lmdb::{EnvLimits, Environment},
+    lmdb::{Audit, EnvLimits, Environment},
     store::handle::{ShardEnv, ShardTables, TABLE_NAMES},
     verify_dir,
 };
@@ -91,8 +91,8 @@ fn is_reported(what: &str, files: [&[u8]; 2], records: &Journal, model: &Content
         assert!(store.lacks(SHARD) && scan_with(&store, SHARD, ScanFilter::default()).is_err());
         return true;
     }
-    if !has_checksum(&store) {
-        now(store.certify(SHARD, true)).unwrap();
+    if !has_checksum(&store) && now(store.certify(SHARD, true)).is_err() {
+        assert_eq!(store.damaged(), [SHARD], "{what}");
     }
     let found = scan_with(&store, SHARD, ScanFilter::default());
     if store.damaged() == [SHARD] || store.with_damaged_blocks() == [SHARD] {
@@ -100,7 +100,15 @@ fn is_reported(what: &str, files: [&[u8]; 2], records: &Journal, model: &Content
         return true;
     }
     assert!(found.as_ref() == Ok(model), "{what}: a wrong answer, and no report");
-    // Damage to the free list, or to what only a deletion reads, would show in the next merge.
+
+    // Only a deletion reads the header of a block's pages, so its damage changes no answer.
+    if let Err(error) = store.verify(SHARD) {
+        assert!(error.is_damage() && error.to_string().contains("malformed"), "{what}: {error}");
+        return true;
+    }
+
+    // Damage to the free list, or to anything else that only a deletion reads, would show in the
+    // next merge.
     let again = records.records[3].1.clone();
     store.accept(SHARD, Sequence(9), again).unwrap();
     fold(&store, SHARD).and_then(|()| settle(&store, SHARD)).expect(what);
@@ -489,6 +497,48 @@ fn scans_of_a_large_shard_share_the_cost_of_its_checksum() {
         assert_eq!(scan_with(&store, SHARD, host("12")).unwrap().len(), 1);
     }
     assert_scan_finds_damage(&store, host("12"), "the third scan");
+}
+
+#[test]
+fn a_damaged_header_of_a_blocks_pages_is_reported_and_frees_no_page() {
+    type Work = fn(&ShardStore) -> bool;
+    let verify: Work = |store| store.verify(SHARD).is_err_and(|error| error.is_damage());
+    let back_up: Work = |store| now(store.describe_image(SHARD)).is_err();
+    let merge: Work = |store| {
+        let noise = |time: i64| cell(2, time, 0, time.pow(5).wrapping_mul(0x9e37_79b9));
+        let cells: Vec<Cell> = (0..2000).map(noise).collect();
+        store.accept(SHARD, Sequence(9), batch(SHARD, 2, &cells)).unwrap();
+        fold(store, SHARD).unwrap();
+        settle(store, SHARD).is_err_and(|error| error.is_damage())
+    };
+
+    let original = scratch();
+    let config = Config { merge_runs: 2, ..config() };
+    let store = open(config, original.path());
+    let noise = |time: i64| cell(2, time, 0, time.pow(5).wrapping_mul(0x85eb_ca6b));
+    let mut journal = Journal::default();
+    journal.append(&store, SHARD, batch(SHARD, 1, &(0..2000).map(noise).collect::<Vec<_>>()));
+    now(store.densify(SHARD)).unwrap();
+    drop(store);
+
+    // The header has the number of the page, its flags, and the number of pages of the value.
+    let intact = fs::read(original.path().join("7/data.mdb")).unwrap();
+    let page = intact.chunks(PAGE).position(|page| page[10..12] == [4, 0]).unwrap();
+    for at in [0, 10, 12] {
+        for is_refused in [verify, back_up, merge] {
+            let mut damaged = intact.clone();
+            damaged[page * PAGE + at] ^= 1;
+            let dir = scratch();
+            fs::create_dir(dir.path().join("7")).unwrap();
+            fs::copy(original.path().join("7/format"), dir.path().join("7/format")).unwrap();
+            fs::write(dir.path().join("7/data.mdb"), damaged).unwrap();
+
+            let store = open(config, dir.path());
+            assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+            assert!(is_refused(&store), "byte {at}");
+            Audit::begin(&dir.path().join("7")).unwrap().run(&TABLE_NAMES).unwrap();
+        }
+    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ use std::{fs, io::Write, sync::Arc};
 use bytes::Buf;
 use quorate_protocol::{boxed, id::ShardId};
 
-use super::{FILE_BYTES, PAGE_BYTES, Verification, VerifyPhase, VerifyReport, runs::RunsCheck};
+use super::{PAGE_BYTES, Verification, VerifyPhase, VerifyReport, runs::RunsCheck};
 use crate::{ShardStore, error::ShardError, format::run::BlockKey};
 
 /// The name of the progress file, in the directory of the shards' marker files.
@@ -23,7 +23,7 @@ const PROGRESS_FILE: &str = "verification";
 pub struct Checkpoint {
     /// The shard that is being verified.
     pub shard: ShardId,
-    /// The number of bytes of the file that were read.
+    /// The offset up to which the file was read, apart from its tables and blocks.
     offset: u64,
     /// The last block that was found intact.
     block: BlockKey,
@@ -137,7 +137,8 @@ impl ShardStore {
     ) -> Result<(u64, Option<VerifyReport>), ShardError> {
         let shard = check.checkpoint.shard;
         let before = std::mem::replace(&mut check.verification, self.verify_begin(shard));
-        let unread = before.next_read_offset;
+        let reads_file = before.next_read_offset.is_some();
+        let read_before = before.read_bytes;
         let opening = before.opening;
         let (after, report) = self.verify_page(before).await?;
         check.verification = after;
@@ -146,10 +147,14 @@ impl ShardStore {
         {
             self.losses().clear_suspicion(shard, suspicion);
         }
-        let bytes = match unread {
-            Some(offset) => check.note_file(offset),
-            None => check.note_page(opening),
-        };
+
+        // The verification starts over each time that the shard is opened. Skip the blocks that
+        // were checked.
+        if opening != check.verification.opening {
+            let rest = RunsCheck::behind(check.checkpoint.block);
+            check.verification.progress.phase = VerifyPhase::Runs(rest);
+        }
+        let bytes = if reads_file { check.note_file(read_before) } else { check.note_page() };
         Ok((bytes, report))
     }
 
@@ -164,22 +169,18 @@ impl ShardStore {
 }
 
 impl ShardCheck {
-    /// Notes that the file was read from `offset` on, and returns the number of bytes.
-    fn note_file(&mut self, offset: u64) -> u64 {
+    /// Notes that more of the file was read than `read_before` bytes, and returns how much more.
+    fn note_file(&mut self, read_before: u64) -> u64 {
         let unread = &mut self.verification.next_read_offset;
         *unread = unread.filter(|next| *next < self.file_bytes);
         self.checkpoint.offset = unread.unwrap_or(self.file_bytes);
-        self.file_bytes.saturating_sub(offset).min(FILE_BYTES)
+        self.verification.read_bytes - read_before
     }
 
     /// Notes that a page was verified, and returns its approximate size in bytes.
-    fn note_page(&mut self, opening: Option<u64>) -> u64 {
-        let progress = &mut self.verification.progress;
-        if opening != self.verification.opening {
-            // The verification has started over, as it does each time that the shard is opened.
-            // Skip the blocks that were checked.
-            progress.phase = VerifyPhase::Runs(RunsCheck::behind(self.checkpoint.block));
-        } else if let VerifyPhase::Runs(check) = &progress.phase
+    fn note_page(&mut self) -> u64 {
+        let progress = &self.verification.progress;
+        if let VerifyPhase::Runs(check) = &progress.phase
             && progress.report.is_good()
         {
             self.checkpoint.block = check.last_intact().unwrap_or(self.checkpoint.block);

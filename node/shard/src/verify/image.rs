@@ -10,7 +10,7 @@ use std::path::Path;
 
 use super::{
     ShardEnv, VerifyPhase, VerifyProgress, VerifyReport,
-    precheck::{check_tables, damaged, open_closed},
+    precheck::{check_tables, damaged, is_no_block, open_closed},
     runs::RunsCheck,
     tables::IdsCheck,
 };
@@ -37,12 +37,18 @@ impl BlockCheck {
         let is_done = !matches!(self.0.phase, VerifyPhase::Runs(_));
         Ok(is_done.then(|| std::mem::take(&mut self.0.report)))
     }
+
+    /// The end of the furthest block that was checked, as an offset in the file.
+    pub(crate) const fn furthest_offset(&self) -> u64 {
+        self.0.furthest_offset
+    }
 }
 
 impl OpenShard {
-    /// Checks the pages and the tables of a file that is about to be sent.
+    /// Checks the pages and the tables of a file that is about to be sent. A [`BlockCheck`] must
+    /// follow.
     pub(crate) fn check_for_image(&self) -> Result<(), ShardError> {
-        self.env.audit(|_| true)?;
+        self.audit()?;
         check_tables(&self.env, &self.path, VerifyPhase::Ids(IdsCheck::default()))
     }
 }
@@ -52,7 +58,8 @@ pub(crate) fn open_received(
     path: &Path,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<(ShardEnv, StateRecord), ShardError> {
-    let (env, audit) = open_closed(path, false)?.ok_or_else(|| damaged(path, "it is empty"))?;
+    let (env, audit) =
+        open_closed(path, false, is_no_block)?.ok_or_else(|| damaged(path, "it is empty"))?;
     audit.check_large(|_| true)?;
     let state =
         env.read(|txn, tables| state::read(txn, tables).map_err(|error| env.wrap(error)))?;

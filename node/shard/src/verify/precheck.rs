@@ -5,23 +5,25 @@
 //! only after its tables have matched their checksum or, without one, each other. These checks read
 //! no blocks, because each read of a block checks it. Tables get a new checksum, by a migration or
 //! in a dense pass, only from data that has passed. While the node runs, scans compare the tables
-//! with their checksum again.
+//! with their checksum again. The pages of a block are checked when it is verified, and before it
+//! is deleted.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{collections::BTreeMap, ops::Range, path::Path};
 
 use heed::RoTxn;
 
 use super::{ShardEnv, VerifyPhase, VerifyProgress, tables::IdsCheck};
 use crate::{
     build::work::WriteJob,
-    compact::merge::may_merge,
     error::ShardError,
     format::{
         checksum, directory,
         run::BlockKey,
         state::{self, StateRecord},
     },
-    lmdb::{Audit, EnvError, Environment, ReadOnly, is_uninitialized},
+    lmdb::{
+        AccessPattern, Audit, EnvError, Environment, ReadOnly, SMALL_FILE_ENTRIES, is_uninitialized,
+    },
     store::{
         handle::{FILE_GONE_REASON, OpenShard, ShardTables, TABLE_NAMES},
         slot::ShardStateSlot,
@@ -30,7 +32,11 @@ use crate::{
 
 /// The credit that each scan adds towards a check of the tables, in table entries. Hashing that
 /// many takes some tens of microseconds.
-const ENTRIES_PER_SCAN: u64 = 1024;
+const ENTRIES_PER_SCAN: u64 = SMALL_FILE_ENTRIES;
+/// The check of a larger shard costs this many times as much if its tables come from the disk.
+const COLD_COST_FACTOR: u64 = 32;
+/// The name of the table of runs.
+const RUNS_TABLE: &[u8] = TABLE_NAMES[0].as_bytes();
 
 pub(super) const CHECKSUM_MISMATCH: &str = "its tables do not match their checksum";
 pub(super) const TABLES_DISAGREE: &str = "its tables contradict each other";
@@ -40,14 +46,16 @@ pub(super) fn damaged(path: &Path, why: &'static str) -> ShardError {
 }
 
 /// Audits the file of a closed shard, and opens it for reading. Returns `None` if nothing was ever
-/// committed to it. With `is_stored`, the shard is known to have rows, so that is an error.
+/// committed to it. With `is_stored`, the shard is known to have rows, so that is an error. The
+/// audit lists the large values that `is_listed` accepts; see [`Audit::listing`].
 pub(super) fn open_closed(
     path: &Path,
     is_stored: bool,
+    is_listed: fn(&[u8], &[u8]) -> bool,
 ) -> Result<Option<(ShardEnv, Audit)>, ShardError> {
     let data = path.join("data.mdb");
     if data.exists() && !is_uninitialized(&data) {
-        let audit = Audit::begin(path)?.run(&[])?;
+        let audit = Audit::begin(path)?.listing(is_listed).run(&[])?;
         match Environment::open_read_only(path, TABLE_NAMES)? {
             ReadOnly::Whole(env) => return Ok(Some((ShardEnv::new(env), audit))),
             ReadOnly::Incomplete => return Err(damaged(path, "a table is missing")),
@@ -61,20 +69,20 @@ pub(super) fn open_closed(
     }
 }
 
-/// Checks the directory of a shard before the node opens it, and changes nothing. Runs of more than
-/// `merge_limit` bytes are never merged.
-pub(crate) fn check_closed(
-    path: &Path,
-    is_stored: bool,
-    merge_limit: u64,
-) -> Result<(), ShardError> {
+/// Checks the directory of a shard before the node opens it, and changes nothing.
+pub(crate) fn check_closed(path: &Path, is_stored: bool) -> Result<(), ShardError> {
     if !directory::check(path)? {
         return Ok(());
     }
-    let Some((env, audit)) = open_closed(path, is_stored)? else { return Ok(()) };
+
+    // LMDB trusts the pages that it frees. Those of runs are checked only then, because they are
+    // most of the file.
+    let is_listed = |table: &[u8], _: &[u8]| table != RUNS_TABLE;
+    let Some((env, audit)) = open_closed(path, is_stored, is_listed)? else { return Ok(()) };
     let state = read_tables(&env, state::read)?;
     let state = state.ok_or_else(|| damaged(path, "its state record is damaged"))?;
-    audit.check_large(may_delete(&state, merge_limit))?;
+    audit.check_large(|_| true)?;
+
     // Series and blocks of an interrupted fold are checked too, because the next fold builds on
     // them.
     check_tables(&env, path, VerifyPhase::Ids(IdsCheck::default()))?;
@@ -85,10 +93,16 @@ pub(crate) fn check_closed(
 }
 
 impl OpenShard {
-    /// Audits the pages of the open file.
-    pub(super) fn audit(&self) -> Result<(), ShardError> {
-        let state = read_tables(&self.env, state::read)?.unwrap_or_default();
-        Ok(self.env.audit(may_delete(&state, self.config.merge_limit_bytes))?)
+    /// Audits the pages of the open file, except those of blocks, which the verification of their
+    /// run checks. Returns the ranges of the file that neither of the two reads.
+    pub(super) fn audit(&self) -> Result<Vec<Range<u64>>, ShardError> {
+        let mut unread = Vec::new();
+        self.env.audit_with(&mut |audit| {
+            let audit = audit.listing(is_no_block).run(&TABLE_NAMES)?;
+            unread = audit.unread_ranges();
+            audit.check_large(|_| true)
+        })?;
+        Ok(unread)
     }
 
     /// Compares the tables with their checksum at the start of a scan, once scans have collected
@@ -96,24 +110,41 @@ impl OpenShard {
     ///
     /// A scan confirms each key that it returns, but it cannot see an entry that a flipped bit
     /// hides from its lookups. Only the checksum shows that. A shard of some hundred series is
-    /// checked before every scan. A larger shard is checked less often, in proportion to its size,
-    /// so the average cost of a scan stays the same.
+    /// checked before every scan. A larger shard is checked less often, in proportion to what
+    /// that costs, so the average cost of a scan stays the same.
     pub(crate) fn check_for_scan(&self, slot: &ShardStateSlot) -> Result<(), ShardError> {
-        self.check_if(|entries| slot.pay_for_check(ENTRIES_PER_SCAN, entries))
+        self.check_if(|cost| slot.pay_for_check(ENTRIES_PER_SCAN, cost))
     }
 
     /// Compares the tables with their checksum if they are so small that every scan would do so.
     pub(crate) fn check_if_small(&self) -> Result<(), ShardError> {
-        self.check_if(|entries| entries <= ENTRIES_PER_SCAN)
+        self.check_if(|_| false)
     }
 
-    /// Compares the tables with their checksum if `is_due` accepts the number of their entries.
+    /// Compares the tables with their checksum if they are small, or if `is_due` accepts the cost,
+    /// in entries. A read begins with this, so it also asks for the first pages of a cold shard.
     fn check_if(&self, is_due: impl FnOnce(u64) -> bool) -> Result<(), ShardError> {
-        let matches = read_tables(&self.env, |txn, tables| {
+        let is_cold = self.env.prefetch_if_cold();
+
+        // All tables of a small shard are among those pages.
+        let mut is_large_due = false;
+        let mut matches = read_tables(&self.env, |txn, tables| {
             let entries =
                 tables.all().iter().map(|table| table.len(txn)).sum::<heed::Result<u64>>()?;
-            if is_due(entries) { checksum::matches(txn, tables) } else { Ok(None) }
+            if entries <= ENTRIES_PER_SCAN {
+                return checksum::matches(txn, tables);
+            }
+            is_large_due = is_due(if is_cold { entries * COLD_COST_FACTOR } else { entries });
+            Ok(None)
         })?;
+
+        if is_large_due {
+            self.env.prefetch_tables()?;
+            let compare = |txn: &RoTxn<'_>, tables: &ShardTables| {
+                checksum::matches(txn, tables).map_err(|error| self.env.wrap(error))
+            };
+            matches = self.env.read(compare)?;
+        }
         if matches == Some(false) { Err(damaged(&self.path, CHECKSUM_MISMATCH)) } else { Ok(()) }
     }
 
@@ -128,7 +159,8 @@ impl OpenShard {
     /// Checks the tables again before they are rewritten, because the rewrite would give their
     /// damage a checksum.
     pub(crate) fn check_again(&self) -> Result<(), ShardError> {
-        self.env.audit(|_| false)?;
+        self.env
+            .audit_with(&mut |audit| audit.listing(|_, _| false).run(&TABLE_NAMES).map(drop))?;
         check_tables(&self.env, &self.path, VerifyPhase::default())
     }
 }
@@ -188,19 +220,16 @@ fn has_all_blocks(
     Ok(state.runs.iter().all(|run| found.get(&run.id) == Some(&(run.blocks, run.bytes))))
 }
 
-/// Returns a test of whether the value of a key may ever be deleted or replaced. The audit checks
-/// the pages of such values, because LMDB trusts the pages that it frees. The blocks of runs that
-/// are too large to merge are left out, because pruning audits them itself.
-fn may_delete(state: &StateRecord, merge_limit: u64) -> impl Fn(&[u8]) -> bool {
-    move |key| {
-        let run = BlockKey::decode(key).and_then(|key| state.run(key.run));
-        run.is_none_or(|run| may_merge(run, merge_limit))
-    }
+/// Whether an entry of a table is anything but a block of a run.
+pub(super) fn is_no_block(table: &[u8], key: &[u8]) -> bool {
+    table != RUNS_TABLE || BlockKey::decode(key).is_none_or(|key| key.series == 0)
 }
 
 fn read_tables<T>(
     env: &ShardEnv,
     read: impl FnOnce(&RoTxn<'_>, &ShardTables) -> heed::Result<T>,
 ) -> Result<T, EnvError> {
-    env.read(|txn, tables| read(txn, tables).map_err(|error| env.wrap(error)))
+    env.read_as(AccessPattern::Lookup, |txn, tables| {
+        read(txn, tables).map_err(|error| env.wrap(error))
+    })
 }

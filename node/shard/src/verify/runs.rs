@@ -2,8 +2,9 @@
 //! live runs. Each call of a `page` method checks about 1 MiB, so that read transactions stay
 //! short.
 //!
-//! Invariant: a run is checked from its first block to its last while it is live. If it is merged
-//! away meanwhile, its findings are dropped.
+//! Invariants: a run is checked from its first block to its last while it is live. If it is merged
+//! away meanwhile, its findings are dropped. Blocks are read from the file and not through the map,
+//! together with the headers of their pages.
 
 use std::{collections::BTreeSet, ops::Bound};
 
@@ -20,8 +21,18 @@ use crate::{
         series::{self, SeriesId},
         state::{SortedRun, StateRecord},
     },
-    store::handle::ShardTables,
+    lmdb::{EnvError, FileReader},
+    store::handle::{ShardEnv, ShardTables},
 };
+
+/// The shard whose runs are checked, within one read transaction.
+pub(super) struct RunsSnapshot<'a, 'env> {
+    pub(super) env: &'env ShardEnv,
+    pub(super) txn: &'a RoTxn<'a>,
+    pub(super) tables: &'a ShardTables,
+    pub(super) state: &'a StateRecord,
+    pub(super) file: &'a mut FileReader<'env>,
+}
 
 /// The check of all live runs.
 #[derive(Default)]
@@ -102,11 +113,10 @@ impl RunsCheck {
     /// Checks some more blocks. Returns whether all live runs are done.
     pub(super) fn page(
         &mut self,
-        txn: &RoTxn<'_>,
-        tables: &ShardTables,
-        state: &StateRecord,
+        snapshot: RunsSnapshot<'_, '_>,
         report: &mut VerifyReport,
-    ) -> heed::Result<bool> {
+    ) -> Result<bool, EnvError> {
+        let RunsSnapshot { env, txn, tables, state, .. } = snapshot;
         if self.current.as_ref().is_some_and(|current| !state.is_live(current.run)) {
             self.current = None;
         }
@@ -117,7 +127,7 @@ impl RunsCheck {
                 let Some(run) = self.next_run(state) else {
                     return Ok(true);
                 };
-                let new = RunCheck::new(txn, tables, run)?;
+                let new = RunCheck::new(txn, tables, run).map_err(|error| env.wrap(error))?;
                 match self.coverage {
                     RunsCoverage::Behind { block, .. } if block.run == run => {
                         RunCheck { after: block.max(new.after), is_partial: true, ..new }
@@ -128,7 +138,7 @@ impl RunsCheck {
             }
         };
 
-        if !current.page(txn, tables, state)? {
+        if !current.page(snapshot)? {
             self.current = Some(current);
             return Ok(false);
         }
@@ -174,17 +184,24 @@ impl RunCheck {
     }
 
     /// Checks some more blocks. Returns whether they were the last of the run.
-    fn page(
-        &mut self,
-        txn: &RoTxn<'_>,
-        tables: &ShardTables,
-        state: &StateRecord,
-    ) -> heed::Result<bool> {
+    fn page(&mut self, snapshot: RunsSnapshot<'_, '_>) -> Result<bool, EnvError> {
+        let RunsSnapshot { env, txn, tables, state, file } = snapshot;
+        let wrap = |error| env.wrap(error);
         let from = self.after.encode();
-        let mut read = 0;
+        let rest = || tables.runs.range(txn, &(Bound::Excluded(&from[..]), Bound::Unbounded));
 
-        for entry in tables.runs.range(txn, &(Bound::Excluded(&from[..]), Bound::Unbounded))? {
-            let (key, bytes) = entry?;
+        // The blocks of the next page are asked for too, so that the disk works during this one.
+        let mut ahead = 0;
+        let following = rest().map_err(wrap)?.map_while(Result::ok);
+        file.prefetch(&mut following.map_while(|(key, bytes)| {
+            let is_wanted = ahead < 2 * PAGE_BYTES && key.starts_with(&self.run.to_be_bytes());
+            ahead += bytes.len();
+            is_wanted.then_some(bytes)
+        }));
+
+        let mut read = 0;
+        for entry in rest().map_err(wrap)? {
+            let (key, bytes) = entry.map_err(wrap)?;
             let Some(key) = BlockKey::decode(key) else {
                 self.report.problem(ProblemKind::Order, || {
                     format!("{} is not a valid block key", key.escape_ascii())
@@ -198,7 +215,7 @@ impl RunCheck {
             self.after = key;
             self.blocks += 1;
             self.bytes += bytes.len() as u64;
-            self.block(txn, tables, state, key, bytes)?;
+            self.block(txn, tables, state, key, file.read_value(bytes)?).map_err(wrap)?;
 
             read += bytes.len();
             if read >= PAGE_BYTES {

@@ -204,11 +204,16 @@ impl<'a> BlockView<'a> {
     /// Reads the earliest time from the header, without the cost of checking the checksum. The
     /// result may be damaged, so use it only to confirm a time that is known from elsewhere.
     pub(crate) fn claimed_start(bytes: &[u8]) -> Option<i64> {
+        Self::claimed_range(bytes).map(|(first, _)| first)
+    }
+
+    /// Like [`Self::claimed_start`], for the earliest and the latest time.
+    pub(crate) fn claimed_range(bytes: &[u8]) -> Option<(i64, i64)> {
         let mut reader = Reader::new(bytes);
         let _checksum = reader.u32().ok()?;
         let _format = reader.u8().ok()?;
         let _rows = reader.varint().ok()?;
-        read_range(&mut reader).ok().map(|(first, _)| first)
+        read_range(&mut reader).ok()
     }
 
     /// The series and their rows, ascending.

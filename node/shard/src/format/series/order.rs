@@ -20,7 +20,7 @@ use crate::{
         checksum::{TableChecksum, TableId},
         packed::{FIRST_PLAIN, PREFIX, PackedEntries, is_page},
     },
-    lmdb::Table,
+    lmdb::{Prefetcher, Table},
     store::handle::ShardTables,
 };
 
@@ -232,8 +232,15 @@ impl<'txn> InOrder<'txn> {
             .transpose()?;
         let ready = VecDeque::new();
         let behind = before.filter(OrderedKeyEntry::is_short);
-        let plain =
-            PlainInOrder { txn, ids: tables.ids, entries, ready, preceding_entry: behind, from };
+        let plain = PlainInOrder {
+            txn,
+            ids: tables.ids,
+            entries,
+            ready,
+            preceding_entry: behind,
+            from,
+            prefetcher: Prefetcher::default(),
+        };
 
         // The packed series are read from `ids`, beginning with the last page before the start.
         let page =
@@ -291,6 +298,7 @@ struct PlainInOrder<'txn> {
     /// The entry that comes before those of `entries`.
     preceding_entry: Option<OrderedKeyEntry<'txn>>,
     from: Bound<&'txn [u8]>,
+    prefetcher: Prefetcher,
 }
 
 /// An entry of `keys`, with its LMDB key split into the encoded series key and the id.
@@ -341,6 +349,7 @@ impl<'txn> PlainInOrder<'txn> {
         self.entries
             .next()
             .transpose()?
+            .inspect(|(key, _)| self.prefetcher.fetch(key))
             .map(|(key, value)| OrderedKeyEntry::parse(key, value))
             .transpose()
     }

@@ -34,6 +34,7 @@ use crate::{
         series::SeriesId,
         state::{SortedRun, StateRecord},
     },
+    lmdb::AccessPattern,
     store::handle::OpenShard,
 };
 
@@ -245,7 +246,8 @@ impl StoreState {
         let deleted: Vec<_> =
             pending.map(|deletion| deletion.predicate().from..deletion.predicate().to).collect();
 
-        let found = open.env.read(|txn, tables| {
+        open.env.prefetch_if_cold();
+        let found = open.env.read_as(AccessPattern::Lookup, |txn, tables| {
             let record = tables.state.get(txn, KEY).map_err(|error| open.env.wrap(error))?;
             Ok::<_, ShardError>((open.state_in(txn, tables)?.runs, record.map(<[u8]>::to_vec)))
         });

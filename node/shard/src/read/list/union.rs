@@ -30,7 +30,8 @@ use crate::{
     error::ShardError,
     read::{
         access::Access,
-        memory::Lease,
+        concurrent::ConcurrentShards,
+        memory::{CACHE_BYTES, Lease},
         paged::{PagedRead, ResultPage, StepOutput, SteppedRead},
         time_slice::TimeSlice,
     },
@@ -73,6 +74,7 @@ impl UnionListing {
             access: access.clone(),
             frontier: ListingFrontier::Through(after.clone()),
             round_bytes: 0,
+            is_untouched: true,
         };
         let mut cursors: Vec<ShardNameCursor> = shards.iter().map(start).collect();
 
@@ -129,6 +131,8 @@ struct ShardNameCursor {
     frontier: ListingFrontier,
     /// The size of the shard's last round.
     round_bytes: usize,
+    /// Whether the list has neither read the shard nor asked for its pages.
+    is_untouched: bool,
 }
 
 /// A round in progress.
@@ -193,11 +197,19 @@ impl SteppedRead for NameMerger {
             let least = self.cursors.iter().map(|cursor| &cursor.frontier).min();
             return Ok(self.deliver(least.cloned().unwrap_or(ListingFrontier::End), output));
         };
+
+        let store = Arc::clone(&self.store);
+        let mut shards = ConcurrentShards::new(&store, CACHE_BYTES, false);
         let visit = match self.visit.take() {
             Some(visit) => visit,
             None => self.begin_round(index)?,
         };
-        let Some(round) = self.read(&visit, output)? else {
+        let round = self.read(&visit, output)?;
+        if shards.is_cold() {
+            self.prefetch(&mut shards);
+        }
+
+        let Some(round) = round else {
             self.visit = Some(visit);
             return Ok(false);
         };
@@ -217,6 +229,7 @@ impl NameMerger {
     fn begin_round(&mut self, index: usize) -> Result<ShardVisit, ShardError> {
         let share = (self.round_bytes / self.cursors.len()).max(MIN_ROUND_BYTES);
         let cursor = &mut self.cursors[index];
+        cursor.is_untouched = false;
         let is_settled = cursor.access.is_settled(&self.lister.scope);
         // A name takes up to twice as much memory while it waits as in its round.
         let affordable = if is_settled {
@@ -234,6 +247,19 @@ impl NameMerger {
         self.lister.names = SmallestNames::new(self.delivered_through.clone(), cursor.round_bytes);
         let outline = if is_settled { cursor.access.outline()? } else { None };
         Ok(ShardVisit { cursor: index, outline })
+    }
+
+    /// Opens some of the shards that the list will read, and asks for their first pages. The round
+    /// of such a shard meets any error again.
+    fn prefetch(&mut self, shards: &mut ConcurrentShards<'_>) {
+        let measurement = self.lister.scope.measurement.as_deref();
+        let mut untouched = self.cursors.iter_mut().rev().filter_map(|cursor| {
+            let outline = cursor.access.known_outline();
+            let is_needless =
+                outline.is_some_and(|known| known.first_key(measurement) == Some(None));
+            (std::mem::take(&mut cursor.is_untouched) && !is_needless).then_some(&cursor.access)
+        });
+        shards.next(&mut untouched, Access::prefetch);
     }
 
     /// Takes one step of a round, and returns its names once it is over.

@@ -1,0 +1,275 @@
+//! The memory map of an environment: where it lies, and what a page fault in it reads.
+//!
+//! By default, the kernel *reads around* a fault, by up to some megabytes. That suits work that
+//! visits most pages, and wastes the disk and the page cache on a lookup. It can be switched only
+//! for a whole map, so it is on while any transaction wants it, and until the next lookup after
+//! that. Without it, each level of each B-tree would be a wait of its own. So the map remembers its
+//! *upper pages*, through which all lookups pass, and asks for them together.
+//!
+//! Invariant: the addresses change only while the environment has no transaction.
+
+use std::{
+    fs::File,
+    ops::Range,
+    os::unix::fs::FileExt,
+    sync::{
+        Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use heed::{CommitOrAbort, Env, MdbError, WithoutTls, types::Bytes};
+use quorate_memory::MutexExt;
+
+use super::{
+    AccessPattern, last_commits,
+    page::{self, BTreeHeader, MetaPage},
+    prefetch::{joined, prefetch_ranges},
+};
+use crate::platform::page_cache;
+
+/// In a file with at most this many entries, all pages of the B-trees are upper pages.
+pub const SMALL_FILE_ENTRIES: u64 = 1024;
+/// In a larger file, the upper pages include all children of a page with at most this many, and
+/// otherwise its first child.
+const FEW_CHILDREN: usize = 4;
+/// How long a file counts as cold after it was found so. The requests of one query come within
+/// this time, and only the first of them finds the upper pages missing.
+const COLD_DURATION: Duration = Duration::from_secs(1);
+
+/// The map of one environment.
+#[derive(Default)]
+pub(super) struct FileMap {
+    start: AtomicUsize,
+    bytes: AtomicUsize,
+    /// The size of the file's pages, which may differ from that of the system.
+    page_bytes: AtomicUsize,
+    read_around: Mutex<ReadAroundState>,
+    cache: Mutex<CacheState>,
+}
+
+#[derive(Default)]
+struct ReadAroundState {
+    is_on: bool,
+    /// The number of running transactions that want it.
+    users: usize,
+}
+
+/// What is known about the file's pages in the page cache.
+#[derive(Default)]
+struct CacheState {
+    /// The offsets of the upper pages. Commits move some of them, which only makes advice less
+    /// useful.
+    upper_pages: Vec<Range<u64>>,
+    /// When the file was last found cold.
+    found_cold: Option<Instant>,
+    /// Whether all pages of the B-trees were asked for since then, and since the file was mapped.
+    has_all_trees: bool,
+}
+
+/// Keeps read-around on while it lives.
+pub(super) struct ReadAroundGuard<'a>(&'a FileMap);
+
+impl Drop for ReadAroundGuard<'_> {
+    fn drop(&mut self) {
+        self.0.read_around.locked().users -= 1;
+    }
+}
+
+impl FileMap {
+    /// Finds the map that LMDB has just made, with read-around off. LMDB does not tell its address,
+    /// so this compares the address of a key with the offset of that key in the file.
+    pub(super) fn locate(&self, env: &Env<WithoutTls>) -> heed::Result<()> {
+        let file = env.try_clone_inner_file()?;
+        let trees = TreeReader::new(&file).ok_or(MdbError::Corrupted)?;
+        let offset = trees.first_name_offset().ok_or(MdbError::Corrupted)?;
+        let address = first_name_address(env)?.ok_or(MdbError::Corrupted)?;
+
+        self.start.store(address.wrapping_sub(offset), Relaxed);
+        self.bytes.store(env.info().map_size, Relaxed);
+        self.page_bytes.store(trees.meta.page_bytes, Relaxed);
+        self.read_around.locked().is_on = false;
+
+        let upper_pages = trees.prefetch(false);
+        *self.cache.locked() = CacheState { upper_pages, ..CacheState::default() };
+        Ok(())
+    }
+
+    /// The size of the map, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes.load(Relaxed)
+    }
+
+    pub(super) fn addresses(&self) -> Range<usize> {
+        let start = self.start.load(Relaxed);
+        start..start + self.bytes()
+    }
+
+    /// The offsets of the meta pages.
+    pub(super) fn meta_pages(&self) -> Range<u64> {
+        0..(page::META_PAGES * self.page_bytes.load(Relaxed)) as u64
+    }
+
+    /// Switches read-around for a transaction that is about to begin. Returns a guard if the
+    /// transaction wants it on.
+    pub(super) fn enter(&self, pattern: AccessPattern) -> Option<ReadAroundGuard<'_>> {
+        let is_user = pattern == AccessPattern::Bulk;
+        let mut state = self.read_around.locked();
+        state.users += usize::from(is_user);
+
+        let is_wanted = state.users > 0;
+        if std::mem::replace(&mut state.is_on, is_wanted) != is_wanted {
+            page_cache::set_read_around(self.addresses(), is_wanted);
+        }
+        is_user.then(|| ReadAroundGuard(self))
+    }
+
+    /// Asks for the upper pages if the first page of the file, which every transaction reads, has
+    /// left the page cache. Returns whether that was so, now or a moment ago.
+    pub(super) fn prefetch_if_cold(&self, env: &Env<WithoutTls>) -> bool {
+        if page_cache::is_cached(self.addresses().start) {
+            let found_cold = self.cache.locked().found_cold;
+            return found_cold.is_some_and(|at| at.elapsed() < COLD_DURATION);
+        }
+        let Ok(file) = env.try_clone_inner_file() else { return true };
+
+        // The remembered pages arrive together. The search then waits only for those that have
+        // moved.
+        let remembered = self.cache.locked().upper_pages.clone();
+        prefetch_ranges(&file, remembered);
+        let upper_pages = TreeReader::new(&file).map(|trees| trees.prefetch(false));
+
+        *self.cache.locked() = CacheState {
+            upper_pages: upper_pages.unwrap_or_default(),
+            found_cold: Some(Instant::now()),
+            has_all_trees: false,
+        };
+        true
+    }
+
+    /// Asks for all pages of the B-trees, unless they are probably cached.
+    pub(super) fn prefetch_trees(&self, env: &Env<WithoutTls>) {
+        if !std::mem::replace(&mut self.cache.locked().has_all_trees, true)
+            && let Ok(file) = env.try_clone_inner_file()
+            && let Some(trees) = TreeReader::new(&file)
+        {
+            trees.prefetch(true);
+        }
+    }
+
+    /// The offsets of the pages of a value in the map, if it is so large that it has pages of its
+    /// own. Only such a value begins directly after the header of a page.
+    pub(super) fn own_pages(&self, value: &[u8]) -> Option<Range<u64>> {
+        let addresses = self.addresses();
+        let address = Some(value.as_ptr().addr()).filter(|address| addresses.contains(address))?;
+        let page_bytes = self.page_bytes.load(Relaxed);
+
+        let start = (address - addresses.start).checked_sub(page::PAGE_HEADER_BYTES)?;
+        let end = start + page::pages_for(value.len(), page_bytes) * page_bytes;
+        start.is_multiple_of(page_bytes).then_some(start as u64..end as u64)
+    }
+
+    /// Checks that the header of a large value names exactly these pages.
+    pub(super) fn check_header(&self, header: &[u8], pages: &Range<u64>) -> Result<(), String> {
+        let page_bytes = self.page_bytes.load(Relaxed) as u64;
+        let first = (pages.start / page_bytes) as usize;
+        let count = ((pages.end - pages.start) / page_bytes) as usize;
+        if page::large_pages(header, first) == Some(count) {
+            Ok(())
+        } else {
+            Err(format!("page {first} is malformed"))
+        }
+    }
+}
+
+/// The address of the name of the first table.
+fn first_name_address(env: &Env<WithoutTls>) -> heed::Result<Option<usize>> {
+    let found = env.open_databases_and_commit(env.read_txn()?, |opener, txn| {
+        let names = opener.open_database::<Bytes, Bytes>(txn, None)?;
+        let first = names.map(|names| names.first(txn)).transpose()?.flatten();
+        let address = first.map(|(name, _)| name.as_ptr().addr());
+        Ok::<_, heed::Error>(CommitOrAbort::<(), _>::Abort(address))
+    })?;
+    Ok(match found {
+        CommitOrAbort::Abort(address) => address,
+        CommitOrAbort::Commit(()) => None,
+    })
+}
+
+/// Reads the B-trees of a file's newest commit with `read(2)`. It trusts no page, because a commit
+/// may reuse them meanwhile.
+struct TreeReader<'a> {
+    file: &'a File,
+    meta: MetaPage,
+}
+
+impl<'a> TreeReader<'a> {
+    fn new(file: &'a File) -> Option<Self> {
+        let both = last_commits(file).ok()?;
+        let metas = both.chunks(page::META_BYTES).filter_map(MetaPage::parse);
+        Some(Self { file, meta: metas.max_by_key(|meta| meta.transaction)? })
+    }
+
+    fn offsets(&self, page: usize) -> Range<u64> {
+        let page_bytes = self.meta.page_bytes as u64;
+        let start = (page as u64).saturating_mul(page_bytes);
+        start..start.saturating_add(page_bytes)
+    }
+
+    fn read(&self, page: usize) -> Option<Vec<u8>> {
+        let mut bytes = vec![0; self.meta.page_bytes];
+        self.file.read_exact_at(&mut bytes, self.offsets(page).start).ok()?;
+        Some(bytes)
+    }
+
+    /// The offset of the name of the first table. The few names of an environment fit into one
+    /// page.
+    fn first_name_offset(&self) -> Option<usize> {
+        let root = self.meta.main.root?;
+        let bytes = self.read(root)?;
+        let name = page::nodes(&bytes, root, true)?.first()?.key;
+        Some(self.offsets(root).start as usize + (name.as_ptr().addr() - bytes.as_ptr().addr()))
+    }
+
+    fn tables(&self) -> Option<Vec<BTreeHeader>> {
+        let root = self.meta.main.root?;
+        let bytes = self.read(root)?;
+        page::nodes(&bytes, root, true)?.iter().map(|node| BTreeHeader::parse(node.data)).collect()
+    }
+
+    fn children(&self, branch: usize) -> Option<Vec<usize>> {
+        let bytes = self.read(branch)?;
+        Some(page::nodes(&bytes, branch, false)?.iter().map(page::PageNode::child).collect())
+    }
+
+    /// Asks for the upper pages, or for all pages of the B-trees, one level at a time. Returns
+    /// their offsets.
+    fn prefetch(&self, wants_all: bool) -> Vec<Range<u64>> {
+        let tables = self.tables().unwrap_or_default();
+        let entries = tables.iter().fold(0, |sum, table| table.entries.saturating_add(sum));
+        let wants_all = wants_all || entries as u64 <= SMALL_FILE_ENTRIES;
+
+        let first_pages = (0..page::META_PAGES).chain(self.meta.main.root);
+        let mut found: Vec<_> = first_pages.map(|page| self.offsets(page)).collect();
+
+        // Each page of a level comes with its height above the leaves, counted from 1. No file has
+        // more pages than its last one says, so the search ends even if the pages form a cycle.
+        let mut level: Vec<(usize, usize)> =
+            tables.iter().filter_map(|table| Some((table.root?, table.depth))).collect();
+        while !level.is_empty() && found.len() <= self.meta.last_page {
+            let known = found.len();
+            found.extend(level.iter().map(|(page, _)| self.offsets(*page)));
+            prefetch_ranges(self.file, found[known..].iter().cloned());
+
+            for (branch, height) in std::mem::take(&mut level) {
+                let children = if height > 1 { self.children(branch) } else { None };
+                let children = children.unwrap_or_default();
+                let count =
+                    if wants_all || children.len() <= FEW_CHILDREN { usize::MAX } else { 1 };
+                level.extend(children.into_iter().take(count).map(|child| (child, height - 1)));
+            }
+        }
+        joined(found, 0)
+    }
+}

@@ -1,0 +1,221 @@
+//! Asks the kernel for pages before they are read, so that their waits for the disk overlap.
+//!
+//! A [lookup](super::AccessPattern::Lookup) gets one page for each page fault. [`Prefetcher`] is its
+//! read-ahead, which unlike the kernel's follows the size of the values and not a setting of the
+//! device.
+//!
+//! Invariant: this is only advice. No answer depends on it, and it waits for no page.
+
+use std::{
+    cell::Cell,
+    fs::File,
+    ops::Range,
+    time::{Duration, Instant},
+};
+
+use quorate_protocol::cold::ColdSort;
+
+use crate::platform::page_cache::{self, ThreadDiskUse};
+
+/// The most bytes that one call asks for. The kernel cuts a longer range down to the read-ahead or
+/// the largest request of the device.
+const REQUEST_BYTES: usize = 128 << 10;
+/// Ranges of a file with at most this many bytes between them are read as one, because a further
+/// request would cost more.
+const JOINED_GAP_BYTES: u64 = 12 << 10;
+/// A value continues a sequential read if it lies at most this far from the previous one.
+const SEQUENTIAL_GAP_BYTES: usize = 64 << 10;
+/// A sequential read gets this many times the bytes that it has used so far in advance, up to the
+/// next constant.
+const AHEAD_FACTOR: usize = 3;
+const MAX_AHEAD_BYTES: usize = 1 << 20;
+/// A [`DiskWaits`] asks the kernel at most once in this time.
+const WAIT_POLL_INTERVAL: Duration = Duration::from_micros(200);
+
+thread_local! {
+    /// The end of the map that this thread's read transaction uses, or 0 without one. The map of
+    /// another file may follow it directly.
+    static MAP_END: Cell<usize> = const { Cell::new(0) };
+    /// The number of requests that prefetchers have made on this thread.
+    static REQUESTS: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Runs a read transaction, whose prefetchers stop at `map_end`.
+pub(super) fn within_map(map_end: usize, transaction: impl FnOnce()) {
+    let outer = MAP_END.replace(map_end);
+    transaction();
+    MAP_END.set(outer);
+}
+
+/// The read-ahead for one sequence of keys or values. It may outlive their transaction.
+#[derive(Clone, Debug, Default)]
+pub struct Prefetcher {
+    /// The addresses of the pages of the last value.
+    last: Range<usize>,
+    /// The addresses that were last asked for, without a gap.
+    requested: Range<usize>,
+    /// The size of the pages that the current sequential read has used.
+    used_bytes: usize,
+}
+
+impl Prefetcher {
+    /// Asks for all pages of a value that is about to be read, and for the following pages if the
+    /// values so far lay close together. The value must come from the running read transaction.
+    #[inline]
+    pub fn fetch(&mut self, value: &[u8]) {
+        let start = value.as_ptr().addr();
+        let end = start + value.len();
+        if start < self.last.start || end > self.last.end {
+            self.request(start..end);
+        }
+    }
+
+    fn request(&mut self, value: Range<usize>) {
+        let page_bytes = rustix::param::page_size();
+        let pages = value.start / page_bytes * page_bytes..value.end.next_multiple_of(page_bytes);
+        let wanted = self.advance(pages, page_bytes);
+
+        let end = wanted.end.min(MAP_END.get());
+        for start in (wanted.start..end).step_by(REQUEST_BYTES) {
+            page_cache::prefetch_mapped(start..end.min(start + REQUEST_BYTES));
+            REQUESTS.set(REQUESTS.get() + 1);
+        }
+    }
+
+    /// Moves on to the pages of the next value, and returns the addresses to ask for.
+    fn advance(&mut self, pages: Range<usize>, page_bytes: usize) -> Range<usize> {
+        let is_sequential = pages.start <= self.last.end + SEQUENTIAL_GAP_BYTES
+            && self.last.start <= pages.end + SEQUENTIAL_GAP_BYTES;
+        if !is_sequential {
+            self.used_bytes = 0;
+        }
+        let ahead = (AHEAD_FACTOR * self.used_bytes).min(MAX_AHEAD_BYTES);
+        self.used_bytes += pages.len();
+        self.last = pages.clone();
+
+        // A page fault reads a single page just as well.
+        if pages.len() + ahead <= page_bytes {
+            return 0..0;
+        }
+        if !(self.requested.start..=self.requested.end).contains(&pages.start) {
+            self.requested = pages.start..pages.start;
+        }
+        // Ask only when half of the lead is used up, so that requests are large.
+        if pages.end + ahead / 2 <= self.requested.end {
+            return 0..0;
+        }
+        let wanted = self.requested.end..pages.end + ahead;
+        self.requested.end = wanted.end;
+        wanted
+    }
+}
+
+/// Sorts ranges of a file, and joins those with at most `gap` bytes between them.
+pub(super) fn joined(ranges: impl IntoIterator<Item = Range<u64>>, gap: u64) -> Vec<Range<u64>> {
+    let mut ranges: Vec<_> = ranges.into_iter().collect();
+    ranges.cold_sort_by_key(|range| range.start);
+    ranges.dedup_by(|next, previous| {
+        let is_close = next.start <= previous.end + gap;
+        if is_close {
+            previous.end = previous.end.max(next.end);
+        }
+        is_close
+    });
+    ranges
+}
+
+/// Asks for ranges of a file, in few requests.
+pub(super) fn prefetch_ranges(file: &File, ranges: impl IntoIterator<Item = Range<u64>>) {
+    for range in joined(ranges, JOINED_GAP_BYTES) {
+        for start in range.clone().step_by(REQUEST_BYTES) {
+            page_cache::prefetch(file, start..range.end.min(start + REQUEST_BYTES as u64));
+        }
+    }
+}
+
+/// Tells whether the thread that has created it had to wait for the disk since.
+pub struct DiskWaits {
+    at_start: ThreadDiskUse,
+    requests_at_start: u64,
+    last_polled: Instant,
+}
+
+impl DiskWaits {
+    /// Begins to watch the calling thread.
+    #[must_use]
+    pub fn watch() -> Self {
+        Self {
+            at_start: page_cache::thread_disk_use(),
+            requests_at_start: REQUESTS.get(),
+            last_polled: Instant::now(),
+        }
+    }
+
+    /// Whether the thread has read from the disk. This is cheap, and may be a moment late.
+    pub fn has_waited(&mut self) -> bool {
+        if self.last_polled.elapsed() < WAIT_POLL_INTERVAL {
+            return false;
+        }
+        self.last_polled = Instant::now();
+        page_cache::thread_disk_use() != self.at_start
+    }
+
+    /// The number of page faults beyond one for each request of a [`Prefetcher`]. Each of them has
+    /// read a single page.
+    #[must_use]
+    pub fn unforeseen_faults(&self) -> u64 {
+        let faults = page_cache::thread_disk_use().faults - self.at_start.faults;
+        faults.saturating_sub(REQUESTS.get() - self.requests_at_start)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const PAGE: usize = 4096;
+    const MAP: usize = 1 << 30;
+
+    /// The requests for values of `size` pages at these page numbers.
+    fn requests(pages: impl IntoIterator<Item = usize>, size: usize) -> Vec<Range<usize>> {
+        let mut prefetcher = Prefetcher::default();
+        let value = |page: usize| MAP + page * PAGE..MAP + (page + size) * PAGE;
+        let all = pages.into_iter().map(|page| prefetcher.advance(value(page), PAGE));
+        all.filter(|request| !request.is_empty()).collect()
+    }
+
+    #[test]
+    fn scattered_values_get_exactly_their_pages() {
+        let found = requests([900, 100, 500], 3);
+        assert_eq!(found.iter().map(Range::len).collect::<Vec<_>>(), [3 * PAGE; 3]);
+        assert!(requests([900, 100, 500], 1).is_empty());
+    }
+
+    #[test]
+    fn a_scan_gets_each_page_once_and_in_few_requests_also_if_it_skips_some() {
+        for step in [1, 4] {
+            let found = requests((0..8192).step_by(step), 1);
+            assert!(found.len() < 100, "{} requests", found.len());
+            assert!(found[2..].windows(2).all(|pair| pair[0].end == pair[1].start), "{found:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_value_of_several_pages_is_asked_for_and_the_lead_is_bounded(
+            pages in prop::collection::vec(0_usize..200, 1..60), size in 2_usize..40,
+        ) {
+            for count in 1..=pages.len() {
+                let found = requests(pages[..count].iter().copied(), size);
+                let is_requested =
+                    |page: usize| found.iter().any(|request| request.contains(&(MAP + page * PAGE)));
+                prop_assert!((pages[count - 1]..pages[count - 1] + size).all(is_requested));
+
+                let largest = found.iter().map(Range::len).max().unwrap_or(0);
+                prop_assert!(largest <= (1 + AHEAD_FACTOR * (count - 1)) * size * PAGE);
+            }
+        }
+    }
+}
