@@ -14,6 +14,7 @@ from typing import Protocol
 from .benchmarks import (
     always_on,
     backups,
+    cold,
     dashboard,
     influx_import,
     long_links,
@@ -64,6 +65,7 @@ BENCHMARKS: dict[str, Benchmark] = {
     "many-series": many_series,
     "long-links": long_links,
     "subscriptions": subscriptions,
+    "cold": cold,
 }
 RELEASE_BUILD = Path(__file__).resolve().parents[2] / "target/release/quorate"
 

@@ -1,6 +1,6 @@
 """Starts nodes, on the loopback interface or on the hosts of a sandbox.
 
-Invariant: a node has its default settings, apart from those that the benchmark names. A system keeps all its files in one directory.
+Invariant: a node has its default settings, apart from those that the benchmark names. A system has its files, or links, in one directory.
 """
 
 import itertools
@@ -90,13 +90,15 @@ class System:
 
 
 class Node(Process):
-    def __init__(self, cluster: "Cluster", host: Host, has_gateway: bool) -> None:
+    def __init__(self, cluster: "Cluster", host: Host, has_gateway: bool, data: Path | None) -> None:
         self.name, self.host = f"n{len(cluster.nodes) + 1}", host
         self.seed = f"{host.address}:{host.port(7100)}"
         self.gateway = Gateway(host.address, seconds=ANSWER_SECONDS, port=host.port(PORT))
         self.monitoring = Gateway(HERE.address, seconds=ANSWER_SECONDS, port=host.port(7180))
         self.home, certificate = cluster.home / self.name, cluster.pki / self.name
         self.home.mkdir()
+        if data:
+            (self.home / "data").symlink_to(data)
         execute(cluster.program, "certs", "node", "--dir", cluster.pki, "--name", self.name, "--san", host.address)
         # A gateway that other hosts can reach needs TLS.
         self.configure({**cluster.settings, **({"gateway_settings.tls_cert": str(certificate)} if has_gateway and host.enter else {})})
@@ -142,8 +144,9 @@ class Cluster(System):
         execute(program, "certs", "ca", "--dir", self.pki)
         execute(program, "certs", "client", "--dir", self.pki, "--name", "admin", "--role", "admin")
 
-    def add(self, host: Host = HERE, has_gateway: bool = False) -> Node:
-        node = Node(self, host, has_gateway)
+    def add(self, host: Host = HERE, has_gateway: bool = False, data: Path | None = None) -> Node:
+        """`data` is a data directory on another disk."""
+        node = Node(self, host, has_gateway, data)
         self.nodes.append(node)
         self.servers.append(node)
         self.gateway = self.nodes[0].gateway

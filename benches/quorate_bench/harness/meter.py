@@ -106,6 +106,23 @@ def memory_bytes(pid: int) -> int:
     return 0
 
 
+def mapped_ranges(pid: int, directory: Path, min_resident_bytes: int = 0) -> list[range]:
+    """The addresses at which a process has mapped files below a directory."""
+    pattern = rf"^(\w+)-(\w+) .* {re.escape(str(directory))}/.*\n(?:.*\n)*?Rss: +(\d+)"
+    maps = re.findall(pattern, Path(f"/proc/{pid}/smaps").read_text(), re.MULTILINE)
+    return [range(int(start, 16), int(end, 16)) for start, end, kib in maps if 1024 * int(kib) >= min_resident_bytes]
+
+
+def working_threads(pid: int) -> set[int]:
+    """The threads of a process that run, wait for a core, or wait for a disk."""
+    working = set()
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(OSError):
+            if (thread / "stat").read_text().rpartition(") ")[2].startswith(("R", "D")):
+                working.add(int(thread.name))
+    return working
+
+
 class Usage:
     """The time of a `with` block, and the CPU time and the most memory of a program in it.
 

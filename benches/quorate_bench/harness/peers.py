@@ -17,6 +17,8 @@ class Peer(System):
         super().__init__(program, home)
         self.gateway = Gateway(HERE.address, seconds=ANSWER_SECONDS, port=free_port())
         self.listen = f"{HERE.address}:{self.gateway.port}"
+        # The words before the server's command.
+        self.wrapper: list[Word] = []
 
     def words(self, changed: Settings) -> list[Word]:
         raise NotImplementedError
@@ -25,7 +27,8 @@ class Peer(System):
         """Starts the server, or starts it again with other settings."""
         for server in self.servers:
             server.stop()
-        self.servers = [Process([self.program, *self.words(changed)], self.home, self.home / "logs" / f"{type(self).__name__}.log")]
+        words = [*self.wrapper, self.program, *self.words(changed)]
+        self.servers = [Process(words, self.home, self.home / "logs" / f"{type(self).__name__}.log")]
         retry(partial(self.gateway.request, "GET", "/ping"), ANSWER_SECONDS, pause=0.1)
 
 
