@@ -46,7 +46,7 @@ pub use self::{
 pub use self::{
     file_reader::{FileReader, read_once},
     map::SMALL_FILE_ENTRIES,
-    prefetch::{DiskWaits, Prefetcher},
+    prefetch::{DiskWaits, Prefetcher, prefetch_after},
 };
 use self::{
     lock::{EnvPathClaim, SHARED_MEMORY},
@@ -504,7 +504,8 @@ impl<const N: usize> Environment<N> {
                 other => other,
             };
             let txn = txn.map_err(|e| self.wrap(e))?;
-            prefetch::within_map(self.map.addresses().end, || body(&txn, tables));
+            let follows_walks = !self.map.is_small();
+            prefetch::within_map(self.map.addresses().end, follows_walks, || body(&txn, tables));
             Ok(())
         })
     }

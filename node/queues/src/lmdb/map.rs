@@ -14,7 +14,7 @@ use std::{
     os::unix::fs::FileExt,
     sync::{
         Mutex,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -31,6 +31,9 @@ use crate::platform::page_cache;
 
 /// In a file with at most this many entries, all pages of the B-trees are upper pages.
 pub const SMALL_FILE_ENTRIES: u64 = 1024;
+/// All pages of a file of at most this size are upper pages, because one request for all of them
+/// takes less time than several for a few.
+const TINY_FILE_BYTES: u64 = 128 << 10;
 /// In a larger file, the upper pages include all children of a page with at most this many, and
 /// otherwise its first child.
 const FEW_CHILDREN: usize = 4;
@@ -45,6 +48,8 @@ pub(super) struct FileMap {
     bytes: AtomicUsize,
     /// The size of the file's pages, which may differ from that of the system.
     page_bytes: AtomicUsize,
+    /// Whether the upper pages included all pages of the B-trees when they were last searched.
+    is_small: AtomicBool,
     read_around: Mutex<ReadAroundState>,
     cache: Mutex<CacheState>,
 }
@@ -91,9 +96,28 @@ impl FileMap {
         self.page_bytes.store(trees.meta.page_bytes, Relaxed);
         self.read_around.locked().is_on = false;
 
-        let upper_pages = trees.prefetch(false);
+        let upper_pages = self.prefetch_upper_pages(&trees);
         *self.cache.locked() = CacheState { upper_pages, ..CacheState::default() };
         Ok(())
+    }
+
+    /// Finds the upper pages, asks for them, and returns their offsets.
+    fn prefetch_upper_pages(&self, trees: &TreeReader<'_>) -> Vec<Range<u64>> {
+        let tables = trees.tables().unwrap_or_default();
+        let entries = tables.iter().fold(0, |sum, table| table.entries.saturating_add(sum));
+        let is_small = entries as u64 <= SMALL_FILE_ENTRIES;
+        self.is_small.store(is_small, Relaxed);
+
+        let whole = 0..trees.offsets(trees.meta.last_page).end;
+        if whole.end <= TINY_FILE_BYTES {
+            prefetch_ranges(trees.file, [whole.clone()]);
+            return vec![whole];
+        }
+        trees.prefetch(&tables, is_small)
+    }
+
+    pub(super) fn is_small(&self) -> bool {
+        self.is_small.load(Relaxed)
     }
 
     /// The size of the map, in bytes.
@@ -138,7 +162,7 @@ impl FileMap {
         // moved.
         let remembered = self.cache.locked().upper_pages.clone();
         prefetch_ranges(&file, remembered);
-        let upper_pages = TreeReader::new(&file).map(|trees| trees.prefetch(false));
+        let upper_pages = TreeReader::new(&file).map(|trees| self.prefetch_upper_pages(&trees));
 
         *self.cache.locked() = CacheState {
             upper_pages: upper_pages.unwrap_or_default(),
@@ -154,7 +178,7 @@ impl FileMap {
             && let Ok(file) = env.try_clone_inner_file()
             && let Some(trees) = TreeReader::new(&file)
         {
-            trees.prefetch(true);
+            trees.prefetch(&trees.tables().unwrap_or_default(), true);
         }
     }
 
@@ -245,11 +269,7 @@ impl<'a> TreeReader<'a> {
 
     /// Asks for the upper pages, or for all pages of the B-trees, one level at a time. Returns
     /// their offsets.
-    fn prefetch(&self, wants_all: bool) -> Vec<Range<u64>> {
-        let tables = self.tables().unwrap_or_default();
-        let entries = tables.iter().fold(0, |sum, table| table.entries.saturating_add(sum));
-        let wants_all = wants_all || entries as u64 <= SMALL_FILE_ENTRIES;
-
+    fn prefetch(&self, tables: &[BTreeHeader], wants_all: bool) -> Vec<Range<u64>> {
         let first_pages = (0..page::META_PAGES).chain(self.meta.main.root);
         let mut found: Vec<_> = first_pages.map(|page| self.offsets(page)).collect();
 

@@ -2,12 +2,13 @@
 //!
 //! A [lookup](super::AccessPattern::Lookup) gets one page for each page fault. [`Prefetcher`] is its
 //! read-ahead, which unlike the kernel's follows the size of the values and not a setting of the
-//! device.
+//! device. A table is walked by many separate searches, so each transaction has a few prefetchers
+//! that find such walks by themselves; see [`prefetch_after`].
 //!
 //! Invariant: this is only advice. No answer depends on it, and it waits for no page.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     fs::File,
     ops::Range,
     time::{Duration, Instant},
@@ -25,10 +26,13 @@ const REQUEST_BYTES: usize = 128 << 10;
 const JOINED_GAP_BYTES: u64 = 12 << 10;
 /// A value continues a sequential read if it lies at most this far from the previous one.
 const SEQUENTIAL_GAP_BYTES: usize = 64 << 10;
-/// A sequential read gets this many times the bytes that it has used so far in advance, up to the
-/// next constant.
+/// A sequential read gets this many times the bytes that it has used so far in advance, within the
+/// next two constants.
 const AHEAD_FACTOR: usize = 3;
+const MIN_AHEAD_BYTES: usize = 64 << 10;
 const MAX_AHEAD_BYTES: usize = 1 << 20;
+/// The number of walks over tables that a transaction can follow at once.
+const TABLE_WALKS: usize = 3;
 /// A [`DiskWaits`] asks the kernel at most once in this time.
 const WAIT_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
@@ -36,15 +40,35 @@ thread_local! {
     /// The end of the map that this thread's read transaction uses, or 0 without one. The map of
     /// another file may follow it directly.
     static MAP_END: Cell<usize> = const { Cell::new(0) };
+    /// The prefetchers for the tables of that transaction, the last used one first. There are none
+    /// if all tables were asked for already.
+    static WALKS: RefCell<Option<[Prefetcher; TABLE_WALKS]>> = const { RefCell::new(None) };
     /// The number of requests that prefetchers have made on this thread.
     static REQUESTS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Runs a read transaction, whose prefetchers stop at `map_end`.
-pub(super) fn within_map(map_end: usize, transaction: impl FnOnce()) {
-    let outer = MAP_END.replace(map_end);
+/// Runs a read transaction, whose prefetchers stop at `map_end`. Only with `follows_walks` does
+/// [`prefetch_after`] have an effect.
+pub(super) fn within_map(map_end: usize, follows_walks: bool, transaction: impl FnOnce()) {
+    MAP_END.set(map_end);
+    WALKS.set(follows_walks.then(Default::default));
     transaction();
-    MAP_END.set(outer);
+    MAP_END.set(0);
+    WALKS.set(None);
+}
+
+/// Tells of a key or a value that the running transaction has found in a table. If it lies close
+/// to an earlier one, the following pages are asked for.
+pub fn prefetch_after(found: &[u8]) {
+    WALKS.with_borrow_mut(|walks| {
+        let Some(walks) = walks else { return };
+
+        // An entry that continues no walk replaces the one that was used least recently.
+        let address = found.as_ptr().addr();
+        let continued = walks.iter().position(|walk| walk.is_near(&(address..address)));
+        walks[..=continued.unwrap_or(TABLE_WALKS - 1)].rotate_right(1);
+        walks[0].fetch(found);
+    });
 }
 
 /// The read-ahead for one sequence of keys or values. It may outlive their transaction.
@@ -82,14 +106,20 @@ impl Prefetcher {
         }
     }
 
+    /// Whether these addresses continue a sequential read.
+    const fn is_near(&self, addresses: &Range<usize>) -> bool {
+        addresses.start <= self.last.end + SEQUENTIAL_GAP_BYTES
+            && self.last.start <= addresses.end + SEQUENTIAL_GAP_BYTES
+    }
+
     /// Moves on to the pages of the next value, and returns the addresses to ask for.
     fn advance(&mut self, pages: Range<usize>, page_bytes: usize) -> Range<usize> {
-        let is_sequential = pages.start <= self.last.end + SEQUENTIAL_GAP_BYTES
-            && self.last.start <= pages.end + SEQUENTIAL_GAP_BYTES;
-        if !is_sequential {
+        let mut ahead = 0;
+        if self.is_near(&pages) {
+            ahead = (AHEAD_FACTOR * self.used_bytes).clamp(MIN_AHEAD_BYTES, MAX_AHEAD_BYTES);
+        } else {
             self.used_bytes = 0;
         }
-        let ahead = (AHEAD_FACTOR * self.used_bytes).min(MAX_AHEAD_BYTES);
         self.used_bytes += pages.len();
         self.last = pages.clone();
 
@@ -214,7 +244,7 @@ mod tests {
                 prop_assert!((pages[count - 1]..pages[count - 1] + size).all(is_requested));
 
                 let largest = found.iter().map(Range::len).max().unwrap_or(0);
-                prop_assert!(largest <= (1 + AHEAD_FACTOR * (count - 1)) * size * PAGE);
+                prop_assert!(largest <= (1 + AHEAD_FACTOR * (count - 1)) * size * PAGE + MIN_AHEAD_BYTES);
             }
         }
     }

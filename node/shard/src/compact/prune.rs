@@ -38,7 +38,7 @@ use crate::{
         series::SeriesId,
         state::SortedRun,
     },
-    lmdb::{AccessPattern, Prefetcher},
+    lmdb::{AccessPattern, Prefetcher, prefetch_after},
     store::{handle::OpenShard, slot::ShardStateSlot},
 };
 
@@ -225,7 +225,6 @@ fn sampled_blocks(
     let mut drawn = (0..count).map(|stratum| stratum * step + random(stratum) % step).peekable();
 
     let first = BlockKey::before_blocks(run.id).encode();
-    let mut prefetcher = Prefetcher::default();
     shard.env.read_as(AccessPattern::Lookup, |txn, tables| {
         let wrap = |error| ShardError::from(shard.env.wrap(error));
         let mut blocks = Vec::new();
@@ -233,7 +232,7 @@ fn sampled_blocks(
         let after = (Bound::Excluded(&first[..]), Bound::Unbounded);
         for entry in tables.runs.range(txn, &after).map_err(wrap)? {
             let (key, bytes) = entry.map_err(wrap)?;
-            prefetcher.fetch(key);
+            prefetch_after(key);
             let Some(key) = BlockKey::decode(key).filter(|key| key.run == run.id) else { break };
             let end = start + bytes.len() as u64;
             while let Some(byte) = drawn.next_if(|byte| *byte < end) {

@@ -16,7 +16,7 @@ use quorate_protocol::batch::codec::{Reader, put_bytes, put_varint};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::compressed;
-use crate::lmdb::{Prefetcher, Table};
+use crate::lmdb::{Table, prefetch_after};
 
 /// No plain key begins with these bytes.
 pub(crate) const PREFIX: [u8; 8] = [0; 8];
@@ -59,6 +59,7 @@ thread_local! {
 impl PackedPage {
     /// Reads a stored page.
     pub(crate) fn read(key: &[u8], value: &[u8]) -> heed::Result<Rc<Self>> {
+        prefetch_after(value);
         let hash = xxh3_128_with_seed(value, xxh3_64(key));
         RECENT.with_borrow_mut(|recent| {
             let known = recent
@@ -177,7 +178,6 @@ pub(crate) struct PackedEntries<'txn> {
     table: Table,
     /// The current page with its key, and the position of the next entry.
     at: Option<(&'txn [u8], Rc<PackedPage>, usize)>,
-    prefetcher: Prefetcher,
 }
 
 impl<'txn> PackedEntries<'txn> {
@@ -190,7 +190,7 @@ impl<'txn> PackedEntries<'txn> {
         if let (Some(_), Bound::Included(key) | Bound::Excluded(key)) = (found, from) {
             found = page_of(txn, table, key)?.or(found);
         }
-        let mut entries = Self { txn, table: *table, at: None, prefetcher: Prefetcher::default() };
+        let mut entries = Self { txn, table: *table, at: None };
         if let Some((key, value)) = found {
             let page = PackedPage::read(key, value)?;
             let position = page.position(from);
@@ -207,8 +207,7 @@ impl<'txn> PackedEntries<'txn> {
             let next = self
                 .table
                 .get_greater_than(self.txn, key)?
-                .filter(|&(next_key, _)| is_page(next_key))
-                .inspect(|(_, value)| self.prefetcher.fetch(value));
+                .filter(|&(next_key, _)| is_page(next_key));
             self.at = next
                 .map(|(key, value)| PackedPage::read(key, value).map(|page| (key, page, 0)))
                 .transpose()?;
@@ -231,7 +230,6 @@ pub(crate) struct AllEntries<'txn> {
     /// The next plain entry, once it was read.
     next: Option<Option<(&'txn [u8], &'txn [u8])>>,
     is_from_page: bool,
-    prefetcher: Prefetcher,
 }
 
 impl<'txn> AllEntries<'txn> {
@@ -250,7 +248,6 @@ impl<'txn> AllEntries<'txn> {
             plain,
             next: None,
             is_from_page: false,
-            prefetcher: Prefetcher::default(),
         })
     }
 
@@ -266,7 +263,7 @@ impl<'txn> AllEntries<'txn> {
         let packed = self.packed.peek()?.filter(is_first);
         self.is_from_page = packed.is_some();
         let Some((key, value)) = packed else {
-            let plain = plain.inspect(|(key, _)| self.prefetcher.fetch(key));
+            let plain = plain.inspect(|(key, _)| prefetch_after(key));
             return Ok(plain.map(|(key, value)| (key.into(), value.into())));
         };
         let entry = (key.to_vec().into(), value.to_vec().into());

@@ -25,7 +25,7 @@ use super::{
     packed::{self, AllEntries, FIRST_PLAIN, PagePacker},
     state,
 };
-use crate::store::handle::ShardTables;
+use crate::{lmdb::prefetch_after, store::handle::ShardTables};
 
 /// The id of a series within a shard. Ids are assigned in the order of arrival, from 1.
 pub(crate) type SeriesId = u64;
@@ -115,7 +115,10 @@ pub(crate) fn key_of<'txn>(
     id: SeriesId,
 ) -> heed::Result<Option<Cow<'txn, [u8]>>> {
     match tables.ids.get(txn, &id.to_be_bytes())? {
-        Some(key) => Ok(Some(key.into())),
+        Some(key) => {
+            prefetch_after(key);
+            Ok(Some(key.into()))
+        }
         None => Ok(packed::get(txn, &tables.ids, &id.to_be_bytes())?.map(Cow::Owned)),
     }
 }

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// The number of page faults, each for a single page, after which a read stops using lookups.
-const MAX_UNFORESEEN_FAULTS: u64 = 32;
+const MAX_UNFORESEEN_FAULTS: u64 = 16;
 
 /// One read transaction of a shard, with the state that a read needs during it.
 #[derive(Clone, Copy)]

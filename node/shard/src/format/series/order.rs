@@ -20,7 +20,7 @@ use crate::{
         checksum::{TableChecksum, TableId},
         packed::{FIRST_PLAIN, PREFIX, PackedEntries, is_page},
     },
-    lmdb::{Prefetcher, Table},
+    lmdb::{Table, prefetch_after},
     store::handle::ShardTables,
 };
 
@@ -132,6 +132,7 @@ pub(crate) fn is_in_order(
     if let Cow::Borrowed(key) = key {
         let (ordered, value) = ordered_entry(key, id);
         if let Some(stored) = tables.keys.get(txn, &ordered)? {
+            prefetch_after(stored);
             return Ok(stored == value);
         }
         let before = tables
@@ -232,15 +233,8 @@ impl<'txn> InOrder<'txn> {
             .transpose()?;
         let ready = VecDeque::new();
         let behind = before.filter(OrderedKeyEntry::is_short);
-        let plain = PlainInOrder {
-            txn,
-            ids: tables.ids,
-            entries,
-            ready,
-            preceding_entry: behind,
-            from,
-            prefetcher: Prefetcher::default(),
-        };
+        let plain =
+            PlainInOrder { txn, ids: tables.ids, entries, ready, preceding_entry: behind, from };
 
         // The packed series are read from `ids`, beginning with the last page before the start.
         let page =
@@ -298,7 +292,6 @@ struct PlainInOrder<'txn> {
     /// The entry that comes before those of `entries`.
     preceding_entry: Option<OrderedKeyEntry<'txn>>,
     from: Bound<&'txn [u8]>,
-    prefetcher: Prefetcher,
 }
 
 /// An entry of `keys`, with its LMDB key split into the encoded series key and the id.
@@ -349,7 +342,7 @@ impl<'txn> PlainInOrder<'txn> {
         self.entries
             .next()
             .transpose()?
-            .inspect(|(key, _)| self.prefetcher.fetch(key))
+            .inspect(|(key, _)| prefetch_after(key))
             .map(|(key, value)| OrderedKeyEntry::parse(key, value))
             .transpose()
     }
