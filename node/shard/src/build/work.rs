@@ -89,6 +89,9 @@ pub(crate) struct WriteJob<'a> {
     /// For a long compaction, the runs that it rewrites. Between its transactions, it runs urgent
     /// merges of other, small runs ([`StoreState::merge_small_runs_first`]).
     pub(crate) long: Option<&'a [SortedRun]>,
+    /// Whether the long compaction is itself a merge of small runs, so that only merges of tiny runs
+    /// may interrupt it.
+    pub(crate) is_small_merge: bool,
     /// Whether other threads wait for this work.
     pub(crate) urgent: bool,
 }
@@ -99,7 +102,16 @@ impl<'a> WriteJob<'a> {
         slot: &'a ShardStateSlot,
         shard: &'a OpenShard,
     ) -> Self {
-        Self { store, slot, shard, draft: false, pause: 0, long: None, urgent: false }
+        Self {
+            store,
+            slot,
+            shard,
+            draft: false,
+            pause: 0,
+            long: None,
+            is_small_merge: false,
+            urgent: false,
+        }
     }
 
     /// The same work while other threads wait for it: it does not pause, yield, or run other

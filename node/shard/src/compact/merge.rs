@@ -8,7 +8,8 @@
 //! Invariants: a merge keeps exactly the values with the highest version, so it changes no answer.
 //! A run with a damaged block is never merged. A merge of large runs, or a dense pass, runs merges
 //! of small runs between its transactions, also for its own shard. Otherwise folds would reach
-//! `max_runs`, and writes would stall until the long compaction ends.
+//! `max_runs`, and writes would stall until the long compaction ends. A merge of small runs does the
+//! same for tiny runs: with little memory or a slow disk, it too outlasts many folds.
 
 use std::sync::atomic::Ordering;
 
@@ -42,7 +43,7 @@ use crate::{
 /// The upper size of the smallest tier, in bytes. Each further tier is four times as large.
 const TIER_BYTES: u64 = 256 << 10;
 /// A run is small up to [`Config::merge_limit_bytes`] divided by this. Merges of small runs wait
-/// for no other compaction.
+/// for no other compaction. A run is tiny up to the size of a small one divided by this again.
 const SMALL_RUN_DIVISOR: u64 = 16;
 
 impl StoreState {
@@ -80,6 +81,9 @@ impl StoreState {
     /// this between its transactions, and `busy` are the runs that it is rewriting. A failed merge
     /// is tried again after the next fold of its shard.
     pub(crate) fn merge_small_runs_first(&self, long: &WriteJob<'_>, busy: &[SortedRun]) {
+        let (_, small) = limits(&self.config);
+        let limit = if long.is_small_merge { small / SMALL_RUN_DIVISOR } else { small };
+
         for slot in self.slots_snapshot().iter() {
             let is_own = slot.id == long.slot.id;
             // A dense pass lists no runs as busy. Its own shard is skipped, because new runs there
@@ -93,7 +97,7 @@ impl StoreState {
                 continue;
             }
             let busy = if is_own { busy } else { &[] };
-            let merged = self.merge_small(slot, busy);
+            let merged = self.merge_small(slot, MergeScope::Small { busy, limit });
             drop(merge_guard);
             let failed = merged.is_err();
             if log_failure(slot.id, merged) {
@@ -108,11 +112,15 @@ impl StoreState {
 
     /// Merges small runs of one shard. It does nothing if no more shards can be opened, because the
     /// caller has one pinned and might wait for itself.
-    fn merge_small(&self, slot: &ShardStateSlot, busy: &[SortedRun]) -> Result<bool, ShardError> {
+    fn merge_small(
+        &self,
+        slot: &ShardStateSlot,
+        scope: MergeScope<'_>,
+    ) -> Result<bool, ShardError> {
         let Some(shard) = self.open.pin_without_waiting(slot.id)? else {
             return Ok(false);
         };
-        let merged = merge(WriteJob::new(self, slot, &shard), MergeScope::Small { busy })?;
+        let merged = merge(WriteJob::new(self, slot, &shard), scope)?;
         self.note_stored(slot, &shard)?;
         Ok(merged)
     }
@@ -145,9 +153,10 @@ pub(crate) fn merges_are_behind(config: &Config, slot: &ShardStateSlot) -> bool 
 #[derive(Clone, Copy)]
 enum MergeScope<'a> {
     All,
-    /// Only small runs, except those that another compaction is rewriting.
+    /// Only runs of up to `limit` bytes, except those that other compactions are rewriting.
     Small {
         busy: &'a [SortedRun],
+        limit: u64,
     },
 }
 
@@ -157,7 +166,7 @@ enum MergeScope<'a> {
 fn merge(job: WriteJob<'_>, scope: MergeScope<'_>) -> Result<bool, ShardError> {
     let (limit, small) = limits(&job.store.config);
 
-    let (runs, limit) = match scope {
+    let (runs, busy, limit) = match scope {
         MergeScope::All => {
             // Delete the garbage of failed work.
             WriteJob { long: Some(&[]), ..job }.clean(None)?;
@@ -167,12 +176,12 @@ fn merge(job: WriteJob<'_>, scope: MergeScope<'_>) -> Result<bool, ShardError> {
                 let pruned = prune_run(job, run).inspect_err(|_| prune::postpone(job.slot, &runs));
                 return pruned.map(|()| true);
             }
-            (runs, limit)
+            (runs, &[][..], limit)
         }
-        MergeScope::Small { busy } => {
+        MergeScope::Small { busy, limit } => {
             let mut runs = job.shard.state()?.runs;
             runs.retain(|run| busy.iter().all(|old| old.id != run.id));
-            (runs, small)
+            (runs, busy, limit)
         }
     };
 
@@ -181,8 +190,10 @@ fn merge(job: WriteJob<'_>, scope: MergeScope<'_>) -> Result<bool, ShardError> {
         return Ok(false);
     }
 
-    let is_long = picked.iter().any(|run| run.bytes > small);
-    let job = WriteJob { long: is_long.then_some(&picked[..]), ..job };
+    let largest = picked.iter().map(|run| run.bytes).max().unwrap_or(0);
+    let all_busy = [busy, &picked].concat();
+    let long = (largest > small / SMALL_RUN_DIVISOR).then_some(&all_busy[..]);
+    let job = WriteJob { long, is_small_merge: largest <= small, ..job };
     if replace(job, &picked, write(job, &picked))? {
         metrics::counter!("quorate_shard_merges_total").increment(1);
         // A small merge deletes only its own old runs. The long compaction deletes the rest, which

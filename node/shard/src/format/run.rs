@@ -21,6 +21,12 @@ pub(crate) const KEY_LEN: usize = 20;
 /// Flipping this bit makes signed times sort correctly as unsigned bytes.
 const SIGN_BIT: u64 = 1 << 63;
 
+/// A larger block has pages of its own, which its deletion frees without writing them. Its size
+/// is divided by the next constant then, so that a merge does not spend half of its syncs on
+/// deleting.
+const OWN_PAGES_BYTES: usize = 8 << 10;
+const OWN_PAGES_DISCOUNT: usize = 16;
+
 /// The key of a block in the table `runs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct BlockKey {
@@ -140,7 +146,7 @@ pub(crate) fn block_after(
     }))
 }
 
-/// Deletes blocks of runs that are not kept, up to about `max_bytes` of them. Returns the change of
+/// Deletes blocks of runs that are not kept, for about the cost of writing `max_bytes`. Returns the change of
 /// the checksum. It fails at a block that `may_free` refuses.
 pub(crate) fn delete_dead(
     txn: &mut RwTxn<'_>,
@@ -174,7 +180,8 @@ pub(crate) fn delete_dead(
                 }
                 dead_keys.push(key.to_vec());
                 change.remove(TableId::Runs, key, block);
-                bytes += block.len();
+                let has_own_pages = block.len() > OWN_PAGES_BYTES;
+                bytes += block.len() / if has_own_pages { OWN_PAGES_DISCOUNT } else { 1 };
                 if bytes >= max_bytes {
                     break 'runs;
                 }
