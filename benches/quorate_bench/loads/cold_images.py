@@ -79,11 +79,11 @@ class Images:
 
         print(f"  making {image.name}", file=sys.stderr)
         with self.setup.home() as home, mounted(draft, home / "disk") as disk:
-            with serving(loader, home, disk, loading_settings(loader, stage)) as system:
+            with serving(loader, home, disk, loading_settings(self.setup, loader, stage)) as system:
                 if not is_continued:
-                    load(system, data)
+                    load(system, data, self.setup.pick(5_000, 100))
                 compact(system, stage)
-                wait_quiet(system, disk, 3 if loader.is_quorate else 12)
+                wait_quiet(system, disk, self.setup.pick(3, 0.5) if loader.is_quorate else 12)
                 system.servers[0].stop()
             # This frees the blocks of deleted files in the image too.
             execute("sync", "--file-system", disk.point, seconds=900)
@@ -112,17 +112,19 @@ class Images:
             yield Running(system, disk)
 
 
-def loading_settings(loader: Contender, stage: Stage) -> Settings:
+def loading_settings(setup: Setup, loader: Contender, stage: Stage) -> Settings:
     if not loader.is_quorate:
         return {InfluxDb.SNAPSHOT: "5s", InfluxDb.COMPACTION: "10s"}
     by_stage = {Stage.UNMERGED: {**AT_REST, **WITHOUT_MERGES}, Stage.OPEN: AT_REST, Stage.FINISHED: FINISHING}
-    return {**by_stage[stage], **PRIORITIES}
+    # Tiny data would otherwise be a single run, with nothing to merge.
+    folds: Settings = setup.pick({}, {"shard.fold_bytes": 1})
+    return {**by_stage[stage], **folds, **PRIORITIES}
 
 
-def load(system: System, data: DataSet) -> None:
+def load(system: System, data: DataSet, rows_per_request: int) -> None:
     system.create_database("bench", data.clause)
     connection = Connection(system.gateway)
-    for body in data.bodies():
+    for body in data.bodies(rows_per_request):
         connection.deliver(body, WRITE + "bench")
 
 

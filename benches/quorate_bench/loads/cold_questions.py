@@ -1,6 +1,6 @@
 """The questions of the benchmark `cold`.
 
-Invariant: a question is about another host, day or field in each turn, so that no server answers it from a cache of results.
+Invariant: a question is about another host, time or field in each turn, so that no server answers it from a cache of results.
 Questions that cannot vary are marked, and need a new start of the server for each turn.
 """
 
@@ -25,9 +25,9 @@ class Case:
 
 
 def period(data: DataSet, turn: int, seconds: int) -> tuple[int, int]:
-    """The start and the end of a time range on one of the last days."""
-    end = data.end - turn % (data.span // DAY) * DAY
-    return max(data.start, end - seconds), end
+    """The start and the end of a time range that goes back by its own length in each turn."""
+    end = data.end - turn % (data.span // seconds) * seconds
+    return end - seconds, end
 
 
 def one_host(data: DataSet, turn: int, seconds: int | None = None, database: str = "bench") -> Question:
@@ -52,10 +52,12 @@ def all_fields(data: DataSet, turn: int) -> Question:
     return windows(text, 'max(max_over_time({__name__=~"m_.*"}[1h]) keep_metric_names) by (__name__)', start, end, HOUR)
 
 
-def last_values(data: DataSet, turn: int) -> Question:
+def last_values(data: DataSet, turn: int, seconds: int | None = DAY) -> Question:
+    """Looks back for so many seconds, or without a limit."""
+    condition = f" WHERE time >= {data.end - seconds}s" if seconds else ""
     field = f"f{turn % data.fields}"
-    parameters: dict[str, str | float] = {"query": f"last_over_time(m_{field}[1d])", "time": data.end}
-    return Question(f"SELECT last({field}) FROM m GROUP BY host", "/api/v1/query", parameters)
+    parameters: dict[str, str | float] = {"query": f"last_over_time(m_{field}[{seconds or data.span}s])", "time": data.end}
+    return Question(f"SELECT last({field}) FROM m{condition} GROUP BY host", "/api/v1/query", parameters)
 
 
 def one_rack(data: DataSet, turn: int) -> Question:
@@ -95,6 +97,7 @@ CASES = {
         Case("one host, 30 days", one_host),
         Case("all hosts, a day", partial(all_hosts, seconds=DAY)),
         Case("last value of each host", last_values),
+        Case("the same without a time range", partial(last_values, seconds=None)),
         Case("all fields of a day", all_fields),
         Case("a variable's first view", partial(tag_values, key="host"), is_remembered=True, content=numbers_in_names),
     ],
