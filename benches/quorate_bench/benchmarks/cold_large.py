@@ -19,7 +19,7 @@ from ..harness.cgroup import memory_limit
 from ..harness.cold_server import evict, wait_answering
 from ..harness.launcher import Cluster, Node
 from ..harness.meter import MIB, Usage, disk_bytes, longest
-from ..harness.process import wait_until
+from ..harness.process import check, wait_until
 from ..harness.setup import Setup
 from ..loads.cold_data import FLEET, DataSet
 from ..loads.cold_images import Images
@@ -32,6 +32,8 @@ from ..tables import number, print_table
 HOSTS, DAY_BYTES = 1_600, 10**9
 DAYS = {"archive": 5, "bench": 10}
 LIMIT_BYTES, SMALLEST_LIMIT_BYTES = 2**30, 256 * MIB
+# Three disks that are full of open shards.
+PEAK_DISK_BYTES = 42 * 10**9
 PATIENCE_SECONDS = 4 * 3_600
 HEAD = ["phase", "time, s", "CPU, s", "MiB read", "MiB written", "MiB of shards", "highest anonymous memory, MiB", "remarks"]
 
@@ -68,9 +70,9 @@ def data_set(scale: float, database: str) -> DataSet:
 
 
 def add_node(cluster: Cluster, resources: ExitStack, scale: float, days: int) -> Subject:
-    """The node gets a disk and a cgroup of its own. An open shard takes more than a finished one, and its dense pass as much again."""
+    """The node gets a disk and a cgroup of its own. An open shard takes twice as much as a finished one."""
     name = f"disk-{len(cluster.nodes) + 1}"
-    format_image(cluster.home / f"{name}.ext4", int(scale * DAY_BYTES * (1.5 * days + 3)) + 4 * 2**30)
+    format_image(cluster.home / f"{name}.ext4", int(scale * DAY_BYTES * (2 * days + 2)) + 2 * 2**30)
     disk = resources.enter_context(mounted(cluster.home / f"{name}.ext4", cluster.home / name))
     cluster.wrapper = resources.enter_context(memory_limit(max(SMALLEST_LIMIT_BYTES, int(scale * LIMIT_BYTES))))
 
@@ -204,6 +206,9 @@ def lost_disk(setup: Setup, program: Path, scale: float) -> Iterator[list[str]]:
 
 def large(images: Images, arguments: argparse.Namespace) -> None:
     scale = images.setup.pick(arguments.scale, 0.001)
+    wanted, free = scale * PEAK_DISK_BYTES, shutil.disk_usage(images.setup.directory).free
+    check(free > wanted, f"this part may take {wanted / 1e9:.0f} GB, and {free / 1e9:.0f} GB are free; use --dir or --scale")
+
     for build in images.builds:
         print(f"{build.title}, at {scale:g} of the full size:\n")
         print_table(HEAD, (row for half in (one_node, lost_disk) for row in half(images.setup, build.program, scale)))

@@ -5,6 +5,7 @@ Invariant: each task runs on a new copy of its image, and a metric or an exit co
 
 import argparse
 import itertools
+import math
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -13,13 +14,13 @@ from functools import partial
 from statistics import median
 
 from ..harness.block_device import CLOUD_VOLUME
-from ..harness.cold_server import Contender, evict, wait_quiet
+from ..harness.cold_server import Contender, evict, start_again, wait_quiet
 from ..harness.gateway import Connection
 from ..harness.launcher import Cluster, Settings
-from ..harness.meter import MIB, longest, processor_seconds
+from ..harness.meter import MIB, Usage, longest
 from ..harness.process import check, wait_until
 from ..loads.cold_data import FLEET, ONE_DAY, SERIES, WRITE, DataSet
-from ..loads.cold_images import Images, Stage
+from ..loads.cold_images import AT_REST, WITHOUT_MERGES, Images, Stage
 from ..loads.cold_traffic import Dashboard
 from ..loads.stages import PRIORITIES
 from ..tables import number, print_table
@@ -27,6 +28,8 @@ from ..tables import number, print_table
 # The scheduler looks for work at this interval, which the times therefore include.
 PROMPT: Settings = {"shard.fold_age_ms": 100, **PRIORITIES}
 DENSE_IDLE_MS = 8_000
+# A node lets fewer rows wait for their fold.
+FOLDED_ROWS = 20_000
 DASHBOARD_LIMIT_BYTES = 256 * MIB
 
 
@@ -35,16 +38,19 @@ def wait_for(cluster: Cluster, counter: str) -> None:
 
 
 def fold(cluster: Cluster, data: DataSet) -> None:
-    """Each series gets one more row, between those that it has."""
+    """Each series gets further rows, between those that it has."""
+    span = min(data.span, math.ceil(FOLDED_ROWS / data.hosts) * data.step)
     connection = Connection(cluster.gateway)
-    for body in replace(data, span=data.step, end=data.end - 1).bodies():
+    for body in replace(data, span=span, end=data.end - 1).bodies():
         connection.deliver(body, WRITE + "bench")
     wait_for(cluster, "shard_folds_total")
 
 
-def merge(cluster: Cluster, data: DataSet) -> None:
-    """A node looks for runs to merge after a fold."""
-    Connection(cluster.gateway).deliver(f"m,host=h0,rack=r0 f0=1 {data.end - 1}".encode(), WRITE + "bench")
+def merge(cluster: Cluster, _data: DataSet) -> None:
+    """A node merges as soon as its settings allow that, so this task includes a start."""
+    cluster.nodes[0].stop()
+    cluster.nodes[0].configure({**AT_REST, **PROMPT})
+    start_again(cluster)
     wait_for(cluster, "shard_merges_total")
 
 
@@ -76,10 +82,14 @@ def add_node(cluster: Cluster, _data: DataSet) -> None:
     cluster.wait_healthy()
 
 
-def copy(cluster: Cluster, _data: DataSet) -> None:
+def copy(cluster: Cluster, data: DataSet) -> None:
+    def is_copied() -> bool:
+        replicas = [replica for shard in cluster.shards() for replica in shard["replicas"]]
+        return [replica["series"] for replica in replicas] == [data.hosts] * 2
+
     cluster.command("rp", "alter", "bench", "autogen", "--replication", 2, "--existing")
-    wait_until("the copy", lambda: all(len(shard["owners"]) == 2 for shard in cluster.shards()), pause=0.3)
-    cluster.wait_healthy(timeout="15m")
+    wait_until("the copy", is_copied, pause=0.3)
+    cluster.wait_healthy(timeout="10m")
 
 
 def add_replica(cluster: Cluster, data: DataSet) -> None:
@@ -106,7 +116,7 @@ class Task:
 TASKS = [
     Task("fold", ONE_DAY, Stage.OPEN, fold),
     Task("fold", SERIES, Stage.OPEN, fold),
-    Task("merge", ONE_DAY, Stage.UNMERGED, merge),
+    Task("merge", ONE_DAY, Stage.UNMERGED, merge, settings=WITHOUT_MERGES),
     Task("dense", ONE_DAY, Stage.OPEN, finish, settings={"shard.dense_idle_ms": DENSE_IDLE_MS}, is_scheduled=True),
     Task("dense", SERIES, Stage.OPEN, finish, settings={"shard.dense_idle_ms": DENSE_IDLE_MS}, is_scheduled=True),
     Task("purge", ONE_DAY, Stage.FINISHED, purge),
@@ -140,13 +150,13 @@ def measure(images: Images, build: Contender, task: Task) -> list[str]:
             if task.is_scheduled:
                 wait_until("the first read", lambda: disk.traffic().reads > before.reads, pause=0.01)
 
-            begun, processor_before = time.monotonic(), processor_seconds(cluster.pids[:1])
-            task.run(cluster, data)
-            seconds = wait_quiet(cluster, disk, 1) - begun
-            traffic, processor = disk.traffic() - before, processor_seconds(cluster.pids[:1]) - processor_before
+            with Usage(cluster.nodes[0]) as usage:
+                task.run(cluster, data)
+                seconds = wait_quiet(cluster, disk, 1) - usage.begun
+            traffic = disk.traffic() - before
 
     counts = [f"{traffic.reads:,}", number(traffic.read_bytes / MIB), f"{traffic.waits:,}"]
-    times = map(number, [seconds, traffic.busy_ns / 1e9, processor])
+    times = map(number, [seconds, traffic.busy_ns / 1e9, usage.processor_seconds])
     return [task.name, f"{data.name}, {task.stage}, {number(size / MIB)} MiB", build.title, *counts, *times]
 
 
