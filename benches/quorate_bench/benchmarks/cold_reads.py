@@ -47,8 +47,8 @@ def restart(server: Running) -> None:
 
 
 def describe(costs: list[Cost]) -> str:
-    """The first turn has counted the waits, and the others were on the model disk."""
-    counted, *timed = costs
+    """The last turn has counted the waits, and the others were on the model disk."""
+    *timed, counted = costs
     reads = median(cost.traffic.reads for cost in timed)
     kib = median(cost.traffic.read_bytes for cost in timed) / 1024
     ms = median(cost.seconds for cost in timed) * 1e3
@@ -58,7 +58,7 @@ def describe(costs: list[Cost]) -> str:
 
 def measure(servers: dict[Contender, Running], data: DataSet, cases: list[Case], runs: int) -> dict[tuple[Case, Contender], list[Cost]]:
     costs = defaultdict(list)
-    for turn, speed in enumerate([COUNTING_WAITS] + [CLOUD_VOLUME] * runs):
+    for turn, speed in enumerate([CLOUD_VOLUME] * runs + [COUNTING_WAITS]):
         for server in servers.values():
             if turn > 0 and any(case.is_remembered for case in cases):
                 restart(server)

@@ -12,7 +12,7 @@ from .cold_data import FLEET, MONTH, SENSORS, SERIES, YEAR, DataSet
 from .questions import DAY, HOUR, Question, Reader, between, windows
 
 # A panel has at most this many windows.
-PANEL_WINDOWS = 720
+PANEL_WINDOWS = 750
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ def one_host(data: DataSet, turn: int, seconds: int | None = None, database: str
     """A panel of so many seconds, or of all data."""
     host = (57 + 37 * turn) % data.hosts
     start, end = period(data, turn, seconds) if seconds else (data.start, data.end)
-    step = next(step for step in (600, 2 * HOUR, DAY, 7 * DAY) if step >= data.step and (end - start) // step <= PANEL_WINDOWS)
+    step = next(step for step in (600, 2 * HOUR, DAY) if step >= data.step and (end - start) // step <= PANEL_WINDOWS)
     text = f"SELECT mean(f0) FROM m WHERE host = 'h{host}' AND {between(start, end)} GROUP BY time({step}s)"
     return windows(text, f'avg_over_time(m_f0{{host="h{host}"}}[{step}s])', start, end, step, database)
 
