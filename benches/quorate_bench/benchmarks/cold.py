@@ -52,7 +52,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--tasks", nargs="+", choices=tasks, default=tasks, help="the tasks of the part background (default: all)")
     add("--rate", type=positive, default=60_000, help="the rows a second of the part late (default: 60,000)")
     add("--on-time", action="store_true", help="leave the late sender out of the part late")
-    add("--scale", type=fraction, default=1.0, help="the share of the hosts in the part large (default: 1, which takes up to 42 GB of disk)")
+    add(
+        "--scale", type=fraction, default=1.0, help="the share of the hosts in the part large (default: 1, which takes up to 42 GB of disk)"
+    )
 
 
 def contenders(setup: Setup, further_builds: list[str]) -> list[Contender]:

@@ -5,10 +5,11 @@ Invariant: the load has a fixed rate, and no query runs beside it, so the server
 
 import argparse
 import time
+from functools import partial
 
 from ..harness.block_device import CLOUD_VOLUME, format_image, modelled
 from ..harness.cold_server import Contender, serving, wait_quiet
-from ..harness.meter import MIB
+from ..harness.meter import MIB, Call, timed
 from ..harness.process import FailedError
 from ..loads.cold_data import BUSY_DAY
 from ..loads.cold_images import AT_REST, IMAGE_BYTES, Images
@@ -16,6 +17,7 @@ from ..loads.cold_traffic import Writes, check_sums, send
 from ..tables import number, print_table
 
 LIMIT_BYTES = 192 * MIB
+AFTERMATH_SECONDS = 30
 
 
 def load(images: Images, contender: Contender, rate: int, has_late_sender: bool) -> list[str]:
@@ -39,18 +41,20 @@ def load(images: Images, contender: Contender, rate: int, has_late_sender: bool)
                 seconds = time.monotonic() - begun
                 busy_share = (disk.traffic() - before).busy_ns / 1e9 / seconds
 
-                wait_quiet(system, disk, 2)
+                aftermath = timed(Call("the compaction", partial(wait_quiet, system, disk, 2, AFTERMATH_SECONDS)))
                 traffic, stored = disk.traffic() - before, system.size()
 
             if contender.is_quorate:
                 check_sums(system.gateway, "bench", data, writes.count if has_late_sender else 0)
 
     figures = [data.rows / seconds, 100 * busy_share, stored / MIB, traffic.read_bytes / stored, traffic.written_bytes / stored]
-    return [contender.title, *map(number, figures), f"{traffic.reads:,}", number(writes.slowest), str(writes.refused)]
+    idle = "not yet" if aftermath.error else number(aftermath.seconds)
+    return [contender.title, *map(number, figures), f"{traffic.reads:,}", number(writes.slowest), str(writes.refused), idle]
 
 
 def late(images: Images, arguments: argparse.Namespace) -> None:
-    print(f"The server has {LIMIT_BYTES // MIB} MiB, including its page cache. The bytes count until it is idle.\n")
+    print(f"The server has {LIMIT_BYTES // MIB} MiB, including its page cache.", end=" ")
+    print(f"The bytes count until it is idle, or for {AFTERMATH_SECONDS} s after the load.\n")
     head = ["server", "rows/s", "disk busy, %", "stored, MiB", "read for a byte stored", "written for a byte stored", "read requests"]
     rows = (load(images, contender, arguments.rate, not arguments.on_time) for contender in images.contenders)
-    print_table([*head, "slowest write, s", "refused writes"], rows)
+    print_table([*head, "slowest write, s", "refused writes", "idle after, s"], rows)
