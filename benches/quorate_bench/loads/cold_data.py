@@ -121,4 +121,4 @@ SERIES = DataSet("series", hosts=300_000, fields=1, decimals=2, step=2 * HOUR, s
 # One shard of the fleet.
 ONE_DAY = replace(FLEET, name="day", span=DAY)
 # About 400 MiB in one shard.
-BUSY_DAY = replace(FLEET, name="busy", step=10, span=50_000)
+BUSY_DAY = replace(FLEET, name="busy", step=10, span=14 * HOUR)
