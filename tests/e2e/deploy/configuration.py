@@ -7,7 +7,7 @@ import re
 import subprocess
 import unittest
 
-from container import CMD, ENTRYPOINT, HAS_USERS, HEALTH, OPEN, as_user, mount_program, stop
+from container import CMD, ENTRYPOINT, HAS_USERS, HEALTH, OPEN, as_user, mount_program, stop, wait_healthy
 from first_import import notices, paste
 from hosts import Host, main, wait_until
 
@@ -93,10 +93,50 @@ class Configuration(unittest.TestCase):
         self.assert_secure()
         self.assertEqual(notices(host), {})
 
+        # A removed variable counts also while the file is gone.
+        self.file.unlink()
+        self.serve(QUORATE__GATEWAY_SETTINGS__TLS_POLL_MS="100")
+        self.assert_secure(401)
+
+        host.run("mv pki/web/tls.key .")
+        wait_until("the notice", lambda: "pki/web/tls.key" in notices(host).get("https_certificate", ""))
+        host.run("mv tls.key pki/web")
+        wait_until("the end of the notice", lambda: "https_certificate" not in notices(host))
+
         host.run("rm pki/web/tls.key")
         self.assertIn("pki/web/tls.key", self.refusal())
         self.serve(**OPEN, QUORATE__GATEWAY="127.0.0.1:8086", QUORATE__GATEWAY_SETTINGS__PLAIN="true")
         self.assertEqual([self.status(SECURE_URL), self.status(PLAIN_URL)], [0, 200])
+
+    def test_the_file_opens_no_node_that_joins_or_returns(self) -> None:
+        first, second = self.host, Host(self, "n2")
+        for host in [first, second]:
+            (host.home / "influxdb.conf").write_text("[http]\nauth-enabled = false\nmax-body-size = 0\n")
+        founder = [*START, "--advertise", "n1", "--invitations", "invitations"]
+        self.serve(founder, **ADMIN, QUORATE__FOUND_AFTER_S="0")
+        self.assertEqual((self.status(PLAIN_URL), notices(first)), (200, {}))
+        self.assertIn("QUORATE__GATEWAY_SETTINGS__MAX_BODY_BYTES", first.log())
+
+        first.run("mkdir invitations; for n in n1 n2; do quorate invite $n --advertise $n > invitations/$n; done")
+        joiner = [*START, "--join", f"{first.home}/invitations/n2"]
+        for variables, status in [({}, 401), (OPEN, 200), ({}, 401)]:
+            process = second.start(joiner, **variables)
+            wait_healthy(second, process)
+            wait_until(f"the status {status}", lambda status=status: self.status("http://n2:8086/query") == status)
+            self.assertEqual(lines_in(notices(second).get("influxdb_config", "")), {} if variables else OPEN)
+            stop(process)
+
+        # The cluster needs a majority without the founder.
+        third = Host(self, "n3")
+        second.start(joiner)
+        first.run("quorate status --wait healthy --members 2; quorate invite n3 --advertise n3 > invitations/n3")
+        third.start([*ENTRYPOINT, *CMD, "--join", f"{first.home}/invitations/n3"])
+        first.run("quorate status --wait replicated --members 3")
+        first.kill()
+        first.run("rm -r quorate")
+        wait_healthy(first, first.start(founder))
+        wait_until("the refusal", lambda: self.status(PLAIN_URL) == 401)
+        self.assertEqual(lines_in(notices(first)["influxdb_config"]), OPEN)
 
     def test_a_first_start_names_all_that_it_cannot_follow(self) -> None:
         host = self.host

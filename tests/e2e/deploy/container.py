@@ -129,6 +129,7 @@ class Container(unittest.TestCase):
         wait_healthy(host, process)
         self.assertIn('"my-db","ALL', host.run("curl -fg [::1]:8086/query -d 'q=SHOW GRANTS FOR tel'"))
         self.assertRegex(host.log(), "(?s)-pidfile has no effect.*whatever INFLUXDB_DATA_DIR says")
+        self.assertNotIn("lost with this container", host.log(), "the directory is on a mount of its own")
         self.assertIn("THP_enabled:\t0", Path(f"/proc/{process.pid}/status").read_text())
         host.refuses("quorate influxd backup /backup", "quorate backup")
 

@@ -12,7 +12,7 @@ import time
 import unittest
 from pathlib import Path
 
-from container import CMD, ENTRYPOINT, HEALTH, OPEN, stop, wait_healthy
+from container import CMD, ENTRYPOINT, HAS_USERS, HEALTH, OPEN, as_user, mount_program, stop, wait_healthy
 from hosts import Host, main, wait_until
 
 START = [*ENTRYPOINT, *CMD, "--scripts", "scripts"]
@@ -293,6 +293,57 @@ class FirstImport(unittest.TestCase):
         self.assertIn("past their retention (3)", host.log())
         self.assertNotIn(REMOVABLE, host.log())
         self.assertEqual(notices(host), {})
+
+    def test_what_influxdb_has_paused_stops_the_first_start(self) -> None:
+        host = self.host
+        influxd = start_influxd(host)
+        ask(host, "ALTER RETENTION POLICY autogen ON home DURATION 52w")
+        stop(influxd)
+        paused = OPEN | {"INFLUXDB_RETENTION_ENABLED": "false", "INFLUXDB_CONTINUOUS_QUERIES_ENABLED": "false"}
+        message = host.attempt("timeout 90 " + " ".join(START), **paused).stderr
+        statements = re.findall(r"run '(.*)' there", message)
+        self.assertEqual(len(statements), 2, message)
+        self.assertFalse((self.volume / "quorate").exists())
+
+        process = self.serve(**paused, QUORATE_ACCEPT_CONFIG_DIFFERENCES="true")
+        self.assertRegex(host.log(), r"Keep them.*left out so far: 3\)")
+        self.assertIn("INFLUXDB_RETENTION_ENABLED", notices(host)["influxdb_config"])
+        stop(process)
+        process = self.serve(**paused)
+        self.assertRegex(notices(host)["influxdb_config"], "CONTINUOUS_QUERIES_ENABLED.*RETENTION_ENABLED")
+        stop(process)
+
+        host.run("rm -r volume/quorate")
+        influxd = start_influxd(host)
+        for statement in statements:
+            ask(host, statement)
+        stop(influxd)
+        self.serve(**paused)
+        self.assertEqual(ask(host, "SELECT v FROM aaa"), [[1, 1]])
+        self.assertIn(REMOVABLE, host.log())
+
+    @unittest.skipUnless(HAS_USERS, "only root can act as other users")
+    def test_a_start_without_root_compares_meta_db_and_says_that_it_reads_no_shard(self) -> None:
+        host = self.host
+        host.env |= OPEN | {"QUORATE_UID": "1500"}
+        mount_program(self, host)
+
+        def is_told(user: int) -> bool:
+            (host.home / "log").write_text("")
+            process = host.start(as_user(user).split())
+            wait_healthy(host, process)
+            found = "influxdb_newer" in notices(host)
+            stop(process)
+            self.assertEqual("shards were not checked" in host.log(), user != 0)
+            return found
+
+        self.assertEqual([is_told(0), is_told(1500)], [False, False])
+        influxd = start_influxd(host)
+        write(host, [f"power w=1 {NOW - 2000 * HOUR}"])
+        stop(influxd)
+        self.assertTrue(is_told(1500))
+        host.run("rm volume/quorate/notice-influxdb_newer")
+        self.assertEqual([is_told(1500), is_told(0)], [False, False])
 
     def test_a_pod_and_a_joining_node_import_nothing(self) -> None:
         self.host.refuses("quorate container --join no/invitation", "quorate import influx", **OPEN)

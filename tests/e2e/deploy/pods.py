@@ -78,6 +78,19 @@ class Pods(unittest.TestCase):
         pod.begin("It does not create a cluster")
         pod.refuses(pod.named(FOUND), "directory 'secrets'")
 
+    def test_the_file_opens_only_the_pod_that_founds(self) -> None:
+        first, second = pods = [Pod(self, number) for number in range(2)]
+        first.run(f"{INVITE} db-0 db-1")
+        for pod in pods:
+            (pod.home / "conf").write_text("[http]\nauth-enabled = false\n")
+            pod.env["INFLUXDB_CONFIG_PATH"] = "conf"
+            pod.begin("no other pod answers as a member")
+        first.run(first.named(FOUND))
+
+        query = "curl -fsS localhost:8086/query -d q=SHOW+DATABASES"
+        wait_until("the answer", lambda: first.succeeds(query))
+        wait_until("the refusal", lambda: "401" in second.attempt(query).stderr)
+
     def test_a_pod_of_another_namespace_takes_no_place(self) -> None:
         first = Pod(self, 0)
         second = Pod(self, 1)

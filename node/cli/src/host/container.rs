@@ -2,7 +2,8 @@
 //! and then becomes its node.
 //!
 //! `configuration` reads InfluxDB's file and variables, `endpoints` and `listeners` turn them into
-//! settings, and `service` decides which of them count. `health` is the image's health check.
+//! settings, and `sources` decides which of them count. `service` puts those together, and `paused`
+//! has the switches that would change the data. `health` is the image's health check.
 //!
 //! Invariants: no gateway listens before the import, the databases, users and scripts of the first
 //! start are done. The node does not start while nobody could log in. No file outside the directory
@@ -18,8 +19,10 @@ mod health;
 mod influxd;
 mod last_start;
 mod listeners;
+mod paused;
 mod pod;
 mod service;
+mod sources;
 mod variables;
 pub(super) mod volume;
 
@@ -82,6 +85,7 @@ With _FILE after its name, a variable names a file with the value. A missing pas
 InfluxDB's configuration is in its variables, and in /etc/influxdb/influxdb.conf or the file of -config or
 INFLUXDB_CONFIG_PATH. The container follows its directories, HTTP address, HTTPS, authentication and
 listeners. Other settings on who can connect, such as OpenTSDB or a Unix socket, stop a first start.
+So does a retention or a continuous query that InfluxDB has paused.
   QUORATE_ACCEPT_CONFIG_DIFFERENCES=true   start without following those
   QUORATE_ADOPT_INFLUXDB_CONFIG=true       follow the configuration on a volume
                                            that has served under 0.1.9 or earlier
@@ -179,11 +183,11 @@ pub(crate) async fn run(args: ContainerArgs, env: Env) -> Result<(), Fail> {
                 &["variables such as QUORATE__MEMORY change settings"],
             );
         }
-        let variables = ContainerVariables::read(&args, &host)?;
+        let mut variables = ContainerVariables::read(&args, &host)?;
         let mut import = FirstImport::new(&host, &variables)?;
         let record = tokio::select! {
             () = stop.requested() => return Ok(()),
-            record = prepare(&args, &host, &variables, &mut import, &env) => record?,
+            record = prepare(&args, &host, &mut variables, &mut import, &env) => record?,
         };
 
         variables.service.begin(&host)?;
@@ -202,7 +206,7 @@ pub(crate) async fn run(args: ContainerArgs, env: Env) -> Result<(), Fail> {
 async fn prepare(
     args: &ContainerArgs,
     host: &HostDirectory,
-    variables: &ContainerVariables,
+    variables: &mut ContainerVariables,
     import: &mut FirstImport,
     env: &Env,
 ) -> Result<HostRecord, Fail> {
@@ -260,6 +264,9 @@ async fn prepare(
         }
     };
 
+    if !host.has_run() {
+        variables.service.join()?;
+    }
     variables.note_that_they_are_unused("this node has joined a cluster");
     configure(host, &advertised, variables).map(|()| record)
 }

@@ -5,10 +5,11 @@
 
 use std::{
     env,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    io::ErrorKind,
+    net::{Ipv4Addr, SocketAddr},
 };
 
-use quorate_gateway::{Gateway, GatewayError, ListenAddress};
+use quorate_gateway::{Gateway, GatewayError, ListenAddress, TlsError};
 use rustix::process::geteuid;
 use serde_json::json;
 
@@ -108,11 +109,20 @@ impl GatewayEndpoints {
 
         let user = geteuid().as_raw();
         Some(match Gateway::check_at(gateway.gateway.as_ref()?, &settings).err()? {
-            GatewayError::Tls(error) => format!(
-                "HTTPS is on, but {error}. Mount the certificate and its key as PEM files that \
-                 the user {user} may read, for example after 'chown {user} FILE' outside the \
-                 container"
-            ),
+            GatewayError::Tls(error) => {
+                let remedy = match &error {
+                    TlsError::Unreadable { source, .. }
+                        if source.kind() == ErrorKind::PermissionDenied =>
+                    {
+                        format!(
+                            "Let the user {user} read that file, for example with 'chown {user} \
+                             FILE' outside the container, also after each renewal"
+                        )
+                    }
+                    _ => "Mount the certificate and its key as PEM files".to_owned(),
+                };
+                format!("HTTPS is on, but {error}. {remedy}")
+            }
             error => format!("the gateway cannot start: {error}"),
         })
     }
@@ -133,7 +143,6 @@ impl GatewayEndpoints {
                 let names = [name.clone(), format!("{name}_0")];
                 let matters = |setting: &InfluxSetting| match condition {
                     UnsupportedWhen::Always | UnsupportedWhen::Section(_) => true,
-                    UnsupportedWhen::Public => !is_loopback(&setting.value),
                     UnsupportedWhen::Logins => !is_open,
                     UnsupportedWhen::Https => has_https,
                     UnsupportedWhen::HttpsUnless(own) => {
@@ -170,12 +179,6 @@ fn scheme(config: &mut InfluxConfiguration) -> Result<GatewayScheme, Fail> {
         certificate: certificate.map_or(USUAL_CERTIFICATE.to_owned(), |setting| setting.value),
         key: config.take(KEY_VARIABLE)?.map(|setting| setting.value),
     })
-}
-
-fn is_loopback(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host == "localhost"
-        || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 #[cfg(test)]
@@ -292,7 +295,6 @@ mod tests {
         let labels = [
             "[[udp]] (number 2) enabled",
             "[[collectd]] security-level",
-            "bind-address",
             "INFLUXDB_HTTP_UNIX_SOCKET_ENABLED",
             "[http] shared-secret",
             "[tls] ciphers",
@@ -304,7 +306,12 @@ mod tests {
         }
         assert_eq!(
             unused,
-            ["INFLUXDB_GRAPHITE_1_ENABLED", "[data] index-version", "[tls] min-version"]
+            [
+                "INFLUXDB_GRAPHITE_1_ENABLED",
+                "bind-address",
+                "[data] index-version",
+                "[tls] min-version"
+            ]
         );
         assert_eq!(hosted.gateway_settings.listener_addresses()[2], None);
     }
@@ -317,6 +324,18 @@ mod tests {
         assert_eq!(hosted.gateway.unwrap().to_string(), "127.0.0.1:8086");
         assert_eq!(hosted.gateway_settings.listener_addresses()[0], ":1".parse().ok());
         assert!(differences[0].starts_with("[http] enabled"), "{differences:?}");
+    }
+
+    #[test]
+    fn chown_is_no_advice_for_a_file_that_is_absent_or_has_no_certificate() {
+        for path in ["/no/such/file", "/dev/null"] {
+            let text = format!("[http]\nhttps-enabled = true\nhttps-certificate = '{path}'");
+            let mut config = InfluxConfiguration::new(vec![file::parse(&text).unwrap()]);
+            let endpoints = GatewayEndpoints::read(&mut config).unwrap();
+
+            let why = endpoints.obstacle(&endpoints.gateway(false).unwrap()).unwrap();
+            assert!(why.contains(path) && !why.contains("chown"), "{why}");
+        }
     }
 
     #[test]

@@ -29,6 +29,7 @@ use std::{
 };
 
 use quorate_client::{Client, Env};
+use quorate_import::Logins;
 use quorate_memory::MutexExt;
 use quorate_node::NodeConfig;
 use tokio::time::sleep;
@@ -38,7 +39,7 @@ pub(super) use self::{files::InfluxDirectories, link::InfluxReaderHandle, reader
 use self::{
     files::SuggestedImportRange,
     ledger::{FirstImportLedger, FirstImportStage},
-    link::{FirstImportOutcome, InfluxFilesSurvey},
+    link::{FirstImportOutcome, InfluxFileListing, InfluxFilesSurvey},
     notices::ContainerNoticeKind,
 };
 use super::{
@@ -47,6 +48,7 @@ use super::{
     earlier_cluster,
     service::ServicePlan,
     variables::ContainerVariables,
+    volume,
 };
 use crate::{
     fail::Fail,
@@ -81,19 +83,27 @@ pub(super) struct FirstImport {
     reader: InfluxReaderHandle,
     ledger: Option<FirstImportLedger>,
     task: FirstImportAction,
+    /// The label of the switch that has paused InfluxDB's retention, if the import ignores it.
+    paused_retention: Option<String>,
     /// The answer of `/ready` while the import runs.
     progress: Arc<Mutex<String>>,
 }
 
 impl FirstImport {
     pub(super) fn new(host: &HostDirectory, variables: &ContainerVariables) -> Result<Self, Fail> {
-        let directories = variables.service.directories.clone();
+        let service = &variables.service;
+        let directories = service.directories.clone();
         Ok(Self {
             host: host.clone(),
             reader: InfluxReaderHandle::new(host, &directories)?,
             directories,
             ledger: None,
             task: FirstImportAction::Nothing,
+            paused_retention: service
+                .paused
+                .retention
+                .clone()
+                .filter(|_| service.accepts_differences),
             progress: Arc::new(Mutex::new("starting the node".to_owned())),
         })
     }
@@ -239,21 +249,27 @@ impl FirstImport {
         if !self.directories.exist() {
             return Ok(());
         }
-        let InfluxFilesSurvey::Stopped(now) = self.reader.survey().await? else { return Ok(()) };
+        let files = listing_or_note(self.reader.survey().await?);
         let Some(ledger) = &mut self.ledger else { return Ok(()) };
+
+        // Every user may read `meta.db`, which changes with each new shard.
+        let (meta_digest, logins) = match (&files, self.directories.paths.read_meta()) {
+            (Some(files), _) => (files.meta_digest, files.logins.clone()),
+            (None, Ok(meta)) => (self.directories.meta_digest(), Logins::of_files(&meta)),
+            (None, Err(_)) => return Ok(()),
+        };
+        let earlier_digest = ledger.meta_digest.replace(meta_digest);
+        ledger.logins = Some(logins);
 
         // A removed file changes only the digest, and a copy of the volume only the times. A new
         // password changes only the content of `meta.db`.
-        let has_new_files = now.digest != ledger.digest && now.modified_s > ledger.modified_s;
-        let has_new_meta = ledger.meta_digest.is_some_and(|digest| digest != now.meta_digest);
+        let has_new_files = files.as_ref().is_some_and(|files| {
+            files.digest != ledger.digest && files.modified_s > ledger.modified_s
+        });
+        let has_new_meta = earlier_digest.is_some_and(|digest| digest != meta_digest);
         if !has_new_files && !has_new_meta {
-            if ledger.meta_digest.is_some() {
-                return Ok(());
-            }
-            // 0.1.9 has recorded neither of these.
-            ledger.meta_digest = Some(now.meta_digest);
-            ledger.logins = Some(now.logins);
-            return ledger.save(&self.host);
+            // 0.1.9 has recorded neither that digest nor the logins.
+            return if earlier_digest.is_none() { ledger.save(&self.host) } else { Ok(()) };
         }
 
         if !notices::is_raised(&self.host, ContainerNoticeKind::Newer) {
@@ -268,7 +284,11 @@ impl FirstImport {
         );
         notices::raise(&self.host, ContainerNoticeKind::Newer, &text)?;
 
-        ledger.record_files(&now, env);
+        match files {
+            Some(files) => ledger.record_files(&files, env),
+            // The notice covers all writes so far, so a start as root must not report them again.
+            None => ledger.modified_s = env.unix_time().as_secs(),
+        }
         ledger.save(&self.host)
     }
 
@@ -351,7 +371,8 @@ impl FirstImport {
         }
 
         // A kill may repeat these lines, but does not lose them.
-        for line in report::last_lines(outcome, &self.directories, &report) {
+        let paused_retention = self.paused_retention.as_deref();
+        for line in report::last_lines(outcome, &self.directories, &report, paused_retention) {
             tell(&line);
         }
 
@@ -411,7 +432,7 @@ impl FirstImport {
 
     /// Warns the user of a closed gateway who has never chosen that.
     pub(super) fn warn_of_passwords(&self, service: &ServicePlan) {
-        if self.is_used_volume() && !service.is_open && !service.has_chosen_logins {
+        if self.is_used_volume() && !service.is_open && !service.has_chosen_logins() {
             tell_with_help(
                 "warning: senders and dashboards now need their passwords, although InfluxDB may \
                  have checked none",
@@ -427,6 +448,29 @@ impl FirstImport {
     pub(super) fn close(self) {
         self.reader.close();
     }
+}
+
+/// Returns the listing of InfluxDB's files, or says why there is none.
+fn listing_or_note(survey: InfluxFilesSurvey) -> Option<InfluxFileListing> {
+    let mut advice = Vec::new();
+    let why = match survey {
+        InfluxFilesSurvey::Stopped(files) => return Some(files),
+        InfluxFilesSurvey::Running => "InfluxDB is running on them".to_owned(),
+        InfluxFilesSurvey::Unusable(why) => why,
+        InfluxFilesSurvey::Denied(path) => {
+            if !volume::has_had_root() {
+                advice
+                    .push("if you have gone back to InfluxDB since, start once with 'user: root'");
+            }
+            format!("this container may not read {path}")
+        }
+    };
+
+    tell_with_help(
+        &format!("note: InfluxDB's shards were not checked for newer points, because {why}"),
+        &advice,
+    );
+    None
 }
 
 /// Records that a node with this configuration file starts its gateway although an import is

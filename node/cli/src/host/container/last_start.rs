@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::configuration::SettingsLayer;
+use super::configuration::{SettingsLayer, keys::AUTHENTICATION};
 use crate::{
     fail::Fail,
     host::{HostDirectory, unusable, write},
@@ -22,10 +22,11 @@ pub(super) const FOLLOWS: &str = "# The gateway follows InfluxDB's configuration
 #[serde(default)]
 pub(super) struct LastStart {
     /// The followed variables of the last start that could read the file, and of those since.
+    /// The variable of authentication is never among them, so removing it always counts.
     pub(super) variables: SettingsLayer,
     /// The followed keys of that file.
     pub(super) file: SettingsLayer,
-    /// Whether any start has required logins.
+    /// Whether any start has required logins, or the node has joined a cluster that may.
     pub(super) has_required_logins: bool,
 }
 
@@ -63,9 +64,29 @@ impl VolumeHistory {
 }
 
 impl LastStart {
+    pub(super) fn new(
+        variables: &SettingsLayer,
+        file: &SettingsLayer,
+        has_required_logins: bool,
+    ) -> Self {
+        let mut memory = Self { file: file.followed(), has_required_logins, ..Self::default() };
+        memory.add_variables(variables);
+        memory
+    }
+
+    pub(super) fn add_variables(&mut self, variables: &SettingsLayer) {
+        self.variables.extend(variables.followed().filtered(|name| name != AUTHENTICATION));
+    }
+
+    /// Leaves out the variable of authentication, which 0.1.10 has saved.
+    pub(super) fn parse(bytes: &[u8]) -> io::Result<Self> {
+        let saved: Self = serde_json::from_slice(bytes)?;
+        Ok(Self::new(&saved.variables, &saved.file, saved.has_required_logins))
+    }
+
     pub(super) fn load(host: &HostDirectory) -> Result<Option<Self>, Fail> {
         let file = host.dir.join(LAST_START);
-        match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+        match fs::read(&file).and_then(|bytes| Self::parse(&bytes)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             read => read.map(Some).map_err(unusable(&file)),
         }
@@ -73,6 +94,10 @@ impl LastStart {
 
     pub(super) fn save(&self, host: &HostDirectory) -> Result<(), Fail> {
         let text = serde_json::to_string_pretty(self).map_err(Fail::failed)?;
-        write(&host.dir.join(LAST_START), &text)
+        match write(&host.dir.join(LAST_START), &text) {
+            // The file of 0.1.10 may mean the same, and its volume must start on a full disk.
+            Err(_) if Self::load(host)?.as_ref() == Some(self) => Ok(()),
+            written => written,
+        }
     }
 }

@@ -36,7 +36,7 @@ pub(super) async fn prepare(
     args: &ContainerArgs,
     dir: &Path,
     host: &HostDirectory,
-    variables: &ContainerVariables,
+    variables: &mut ContainerVariables,
     import: &mut FirstImport,
     env: &Env,
 ) -> Result<HostRecord, Fail> {
@@ -75,6 +75,7 @@ pub(super) async fn prepare(
 
         match try_to_join(dir, host, &mut stand_in, env).await {
             Ok((record, advertised)) => {
+                variables.service.join()?;
                 return configure(host, &advertised, variables).map(|()| record);
             }
             Err(Fail::Failed(why)) => pacer.pause(&why).await?,

@@ -1,21 +1,24 @@
 //! Decides how this start serves, from InfluxDB's configuration and from the starts before it.
 //!
 //! Invariants: no start is more open than the user expects. A first start follows each setting on
-//! who can connect, or exits. A later start that cannot read the file serves as the last one did.
-//! The file never turns authentication off after a start with it. On a volume of a release up to
-//! 0.1.9, nothing that the release has ignored changes the gateway until the user says so.
+//! who can connect, or exits. On a volume of a release up to 0.1.9, nothing that the release has
+//! ignored changes the gateway until the user says so.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::{
     ContainerArgs,
     configuration::{
-        InfluxConfiguration, InfluxSetting, SettingsLayer, file, keys::AUTHENTICATION, own_switch,
+        InfluxConfiguration, InfluxSetting, SettingsLayer, file,
+        keys::{self, AUTHENTICATION},
+        own_switch,
     },
     endpoints::{GatewayEndpoints, HTTP_VARIABLES},
     findings::StartupObstacles,
     first_import::{InfluxDirectories, notices},
-    last_start::{FOLLOWS, LastStart, VolumeHistory},
+    last_start::{FOLLOWS, VolumeHistory},
+    paused::PausedServices,
+    sources::{LoginChoice, SettingSources},
     volume,
 };
 use crate::{
@@ -23,7 +26,7 @@ use crate::{
 };
 
 /// The variable that accepts the unsupported keys which Quorate does not follow.
-const ACCEPT_VARIABLE: &str = "QUORATE_ACCEPT_CONFIG_DIFFERENCES";
+pub(super) const ACCEPT_VARIABLE: &str = "QUORATE_ACCEPT_CONFIG_DIFFERENCES";
 /// The variable that lets a volume of a release up to 0.1.9 follow the whole configuration.
 const ADOPT_VARIABLE: &str = "QUORATE_ADOPT_INFLUXDB_CONFIG";
 
@@ -33,69 +36,18 @@ pub(super) struct ServicePlan {
     pub(super) directories: InfluxDirectories,
     /// Whether the gateway checks no passwords. Quorate's own variable may have decided that.
     pub(super) is_open: bool,
-    /// Whether the user has turned authentication on or off.
-    pub(super) has_chosen_logins: bool,
-    /// Whether the file cannot be read.
-    pub(super) lacks_file: bool,
     /// What keeps this start from serving.
     pub(super) findings: StartupObstacles,
-    /// The sentences of the notice.
+    pub(super) paused: PausedServices,
+    /// Whether the user accepts the keys that Quorate does not follow.
+    pub(super) accepts_differences: bool,
+    /// The sentences of the notice, except those on authentication and retention.
     remarks: Vec<String>,
-    /// What this start leaves for the next one. It is `None` while the volume serves as under
-    /// 0.1.9, so that such a volume also starts on a full disk.
-    memory: Option<LastStart>,
-    /// Whether InfluxDB's settings alone turn authentication off.
-    is_opened_by_influxdb: bool,
-}
-
-/// The settings that count for this start.
-struct SettingSources {
-    config: InfluxConfiguration,
-    /// See [`ServicePlan::memory`].
-    memory: Option<LastStart>,
-    /// Why the file cannot be read, with the remedy.
-    file_error: Option<String>,
-}
-
-impl SettingSources {
-    fn read(path: &Path, history: &VolumeHistory, adopts: bool) -> Self {
-        let variables = SettingsLayer::of_variables();
-        let file = match (file::read(path), history) {
-            (Ok(None), VolumeHistory::Followed(last)) if last.file.has_effect() => Err(format!(
-                "{} is gone; mount it again, or an empty file to do without it",
-                path.display()
-            )),
-            (read, _) => read.and_then(|file| checked(path, &variables, file.unwrap_or_default())),
-        };
-
-        if let (Err(file_error), VolumeHistory::Followed(last)) = (&file, history) {
-            let mut memory = last.clone();
-            memory.variables.extend(variables.followed());
-            let layers = vec![variables, last.variables.clone(), last.file.clone()];
-            let file_error = Some(file_error.clone());
-            return Self {
-                config: InfluxConfiguration::new(layers),
-                memory: Some(memory),
-                file_error,
-            };
-        }
-
-        let file_error = file.as_ref().err().cloned();
-        let file = file.unwrap_or_default();
-        let has_required_logins = match history {
-            VolumeHistory::New => Some(false),
-            VolumeHistory::Followed(last) => Some(last.has_required_logins),
-            VolumeHistory::Ignored { has_required_logins } => {
-                (adopts && file_error.is_none()).then_some(*has_required_logins)
-            }
-        };
-        let memory = has_required_logins.map(|has_required_logins| LastStart {
-            variables: variables.followed(),
-            file: file.followed(),
-            has_required_logins,
-        });
-        Self { config: InfluxConfiguration::new(vec![variables, file]), memory, file_error }
-    }
+    /// Whether the user wants a volume to go on as under 0.1.9, without a notice.
+    is_silenced: bool,
+    /// InfluxDB's file.
+    path: PathBuf,
+    sources: SettingSources,
 }
 
 /// Returns the file, unless one of its values cannot be used. The error has the remedy.
@@ -134,76 +86,95 @@ impl ServicePlan {
         let is_first = matches!(history, VolumeHistory::New);
         let adopts = own_switch(ADOPT_VARIABLE)?;
         let path = file::path(args.influxdb_config.as_deref());
-        let SettingSources { mut config, memory, file_error } =
-            SettingSources::read(&path, &history, adopts == Some(true));
+        let variables = SettingsLayer::of_variables();
+        let file = file::read(&path)
+            .and_then(|file| file.map(|file| checked(&path, &variables, file)).transpose());
 
-        let directories = InfluxDirectories::take(host, &mut config)?;
-        let authentication = config.take(AUTHENTICATION)?;
-        let is_on = authentication.as_ref().map(InfluxSetting::is_true).transpose()?;
-        let is_from_file = authentication.is_some_and(|setting| setting.is_from_file);
-        let may_file_open = memory.as_ref().is_some_and(|memory| !memory.has_required_logins);
-        let is_opened_by_influxdb = is_on == Some(false) && (!is_from_file || may_file_open);
+        // A founder among pods has seeds too.
+        let has_joined =
+            host.record()?.is_some_and(|record| !record.seeds.is_empty() && !record.is_finished);
+        let mut sources = SettingSources::new(
+            variables,
+            &path,
+            file,
+            &history,
+            has_joined,
+            adopts == Some(true),
+        )?;
+        let are_open = sources.are_open();
+        let config = &mut sources.config;
 
+        let directories = InfluxDirectories::take(host, config)?;
         let mut remarks = Vec::new();
-        let (endpoints, differences) = if memory.is_some() {
-            let endpoints = GatewayEndpoints::read(&mut config)?;
-            let differences = endpoints.differences(&mut config, is_opened_by_influxdb)?;
+        let (endpoints, mut differences) = if sources.memory.is_some() {
+            let endpoints = GatewayEndpoints::read(config)?;
+            let differences = endpoints.differences(config, are_open)?;
             (endpoints, differences)
         } else {
-            as_released(&mut config, is_opened_by_influxdb, &mut remarks)?
+            as_released(config, are_open, &mut remarks)?
         };
-        let gateway = endpoints.gateway(is_opened_by_influxdb)?;
-        let is_open = gateway.gateway_settings.open;
+        let gateway = endpoints.gateway(are_open)?;
 
-        // The note is of no use if Quorate's own variable keeps the gateway closed anyway.
-        if is_on == Some(false) && !is_open && endpoints.gateway(true)?.gateway_settings.open {
-            remarks.push(format!(
-                "auth-enabled is false in {}, but the gateway checks passwords, because the file \
-                 alone cannot turn that off. To let everybody who reaches the port do everything, \
-                 add the line {AUTHENTICATION}=false to the service's environment. To keep the \
-                 passwords, set that variable to true",
-                path.display()
-            ));
+        // A first start leaves the paused services to the checks of its import.
+        let paused = PausedServices::read(config);
+        let has_differences =
+            !differences.is_empty() || paused.retention.is_some() || paused.queries.is_some();
+        let accepts_differences = has_differences && own_switch(ACCEPT_VARIABLE)? == Some(true);
+        if let Some(label) = &paused.retention {
+            config.dismiss(label);
         }
+        if let Some(label) = &paused.queries
+            && (!is_first || accepts_differences)
+            && directories.have_queries()
+        {
+            config.dismiss(label);
+            differences.push(format!("{label} is false, but Quorate runs the continuous queries"));
+        }
+        warn_of_unused(config, is_known);
 
         let mut service = Self {
             endpoints,
             directories,
-            is_open,
-            has_chosen_logins: is_on.is_some(),
-            lacks_file: file_error.is_some(),
+            is_open: gateway.gateway_settings.open,
             findings: StartupObstacles::default(),
+            paused,
+            accepts_differences,
             remarks,
-            memory,
-            is_opened_by_influxdb,
+            is_silenced: sources.memory.is_none() && adopts == Some(false),
+            path,
+            sources,
         };
-        service.add_file_error(file_error, is_first);
+        service.add_file_error(is_first);
         if is_first || service.endpoints.has_influxdb_certificate() {
             service.findings.obstacles.extend(service.endpoints.obstacle(&gateway));
         }
-        service.add_differences(differences, is_first)?;
-        if service.memory.is_none() && adopts == Some(false) {
-            service.remarks.clear();
-        }
-
-        let unused = config.unused(|name| is_known(name) || name == file::PATH_VARIABLE);
-        if !unused.is_empty() {
-            tell_with_help(
-                &format!(
-                    "warning: these settings of InfluxDB have no effect: {}",
-                    unused.join(", ")
-                ),
-                &["see 'quorate container --help'"],
-            );
-        }
+        service.add_differences(differences, is_first);
         Ok(service)
     }
 
-    fn add_file_error(&mut self, file_error: Option<String>, is_first: bool) {
-        match file_error {
+    /// Takes note that this node joins a cluster, and has no data yet. Pods and returning founders
+    /// learn that late. This must precede [`Self::remember`].
+    pub(super) fn join(&mut self) -> Result<(), Fail> {
+        self.sources.join();
+        self.is_open = self.endpoints.gateway(self.sources.are_open())?.gateway_settings.open;
+        Ok(())
+    }
+
+    /// Whether the user has turned authentication on or off.
+    pub(super) fn has_chosen_logins(&self) -> bool {
+        self.sources.logins != LoginChoice::Unset
+    }
+
+    /// Whether the file cannot be read.
+    pub(super) const fn lacks_file(&self) -> bool {
+        self.sources.file_error.is_some()
+    }
+
+    fn add_file_error(&mut self, is_first: bool) {
+        match self.sources.file_error.clone() {
             Some(why) if is_first => self.findings.obstacles.push(why),
             Some(why) => self.remarks.push(format!(
-                "{why}. Until then, the container keeps the address, scheme, authentication and listeners of its last start"
+                "{why}. Until then, the container keeps the address, scheme and listeners of its last start, and the file's last auth-enabled"
             )),
             None => {}
         }
@@ -211,12 +182,12 @@ impl ServicePlan {
 
     /// An unsupported key stops a first start, and raises the notice at a later one, unless the
     /// user has accepted the difference.
-    fn add_differences(&mut self, differences: Vec<String>, is_first: bool) -> Result<(), Fail> {
+    fn add_differences(&mut self, differences: Vec<String>, is_first: bool) {
         if differences.is_empty() {
-            return Ok(());
+            return;
         }
 
-        if own_switch(ACCEPT_VARIABLE)? == Some(true) {
+        if self.accepts_differences {
             tell(&format!("warning: {}", differences.join(". ")));
         } else if is_first {
             self.findings.obstacles.extend(differences);
@@ -230,7 +201,6 @@ impl ServicePlan {
                 differences.join(". ")
             ));
         }
-        Ok(())
     }
 
     /// Fails if the configuration keeps this start from serving.
@@ -245,32 +215,94 @@ impl ServicePlan {
 
     /// The comment and the settings for the node's file, except for the addresses.
     pub(super) fn settings(&self) -> String {
-        let mark = if self.memory.is_some() { FOLLOWS } else { "" };
-        format!("{mark}{}", self.endpoints.settings(self.is_opened_by_influxdb))
+        let mark = if self.sources.memory.is_some() { FOLLOWS } else { "" };
+        format!("{mark}{}", self.endpoints.settings(self.sources.are_open()))
     }
 
     /// Saves the settings for a later start that cannot read the file. This must precede the
     /// writing of [`Self::settings`].
     pub(super) fn remember(&self, host: &HostDirectory) -> Result<(), Fail> {
-        self.memory.as_ref().map_or(Ok(()), |memory| memory.save(host))
+        self.sources.memory.as_ref().map_or(Ok(()), |memory| memory.save(host))
     }
 
     /// Records that the gateway is about to serve, and raises or ends the notice.
     pub(super) fn begin(&self, host: &HostDirectory) -> Result<(), Fail> {
-        if let Some(memory) = &self.memory
-            && !self.is_open
-            && !memory.has_required_logins
-        {
-            LastStart { has_required_logins: true, ..memory.clone() }.save(host)?;
+        if let Some(memory) = self.sources.closing_memory(self.is_open) {
+            // An open gateway also starts on a full disk.
+            let saved = memory.save(host);
+            if !self.is_open {
+                saved?;
+            }
         }
 
-        for remark in &self.remarks {
+        let mut remarks = Vec::new();
+        if !self.is_silenced {
+            remarks.extend(self.remark_on_logins()?);
+            remarks.extend_from_slice(&self.remarks);
+        }
+        if let Some(label) = &self.paused.retention {
+            remarks.push(format!(
+                "{label} is false, but Quorate deletes the points that are past their retention. \
+                 Give each policy the retention that you want with ALTER RETENTION POLICY, and \
+                 remove that setting"
+            ));
+        }
+
+        for remark in &remarks {
             tell(&format!("warning: {remark}"));
         }
         // A full disk must not keep the node from starting, and the log has the text.
-        let _ = notices::set_for_configuration(host, &self.remarks.join(". Also, "));
+        let _ = notices::set_for_configuration(host, &remarks.join(". Also, "));
         Ok(())
     }
+
+    /// Says that the file asks in vain for an open gateway, or opens that of a joined node.
+    fn remark_on_logins(&self) -> Result<Option<String>, Fail> {
+        if self.sources.logins != LoginChoice::OffByFile {
+            return Ok(None);
+        }
+
+        // The remark is of no use if Quorate's own variable decides anyway.
+        let is_decided =
+            self.endpoints.gateway(!self.is_open)?.gateway_settings.open == self.is_open;
+        let effect = match (is_decided, self.is_open, self.sources.has_joined) {
+            (false, false, _) => {
+                "but the gateway checks passwords, because the file alone cannot turn that off"
+            }
+            (false, true, true) => {
+                "so this node serves the whole cluster without passwords, although other nodes may \
+                 check them"
+            }
+            _ => return Ok(None),
+        };
+        Ok(Some(format!(
+            "auth-enabled is false in {}, {effect}. To let everybody who reaches the port do \
+             everything, add the line {AUTHENTICATION}=false to the service's environment. To \
+             require passwords, set that variable to true",
+            self.path.display()
+        )))
+    }
+}
+
+/// Logs the settings that have no effect, and Quorate's own for the limits among them.
+fn warn_of_unused(config: &InfluxConfiguration, is_known: impl Fn(&str) -> bool) {
+    let unused = config.unused(|name| is_known(name) || name == file::PATH_VARIABLE);
+    if unused.is_empty() {
+        return;
+    }
+
+    let mut advice = Vec::new();
+    for (name, own) in keys::OWN_LIMITS {
+        if let Some(InfluxSetting { label, .. }) = config.changed(name) {
+            advice.push(format!("Quorate has its own limit instead of {label}, which {own} sets"));
+        }
+    }
+    advice.push("see 'quorate container --help'".to_owned());
+
+    tell_with_help(
+        &format!("warning: these settings of InfluxDB have no effect: {}", unused.join(", ")),
+        &advice.iter().map(String::as_str).collect::<Vec<_>>(),
+    );
 }
 
 /// The endpoints that a release up to 0.1.9 would have, and the unsupported keys of the whole

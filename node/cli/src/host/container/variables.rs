@@ -87,7 +87,7 @@ impl ContainerVariables {
         let known: Vec<_> = known.chain([DB_VARIABLE]).collect();
         let service =
             ServicePlan::read(args, host, |name| known.contains(&name.trim_end_matches("_FILE")))?;
-        if has_users && !service.has_chosen_logins {
+        if has_users && !service.has_chosen_logins() {
             tell(&format!(
                 "note: unlike InfluxDB, Quorate checks passwords unless {AUTHENTICATION} is false"
             ));

@@ -23,7 +23,7 @@ use super::LAST_START;
 use crate::{
     fail::Fail,
     host::{ADMIN, HostDirectory, RECORD_FILE},
-    node::directories,
+    node::directories::{self, MountEntry},
     tell,
 };
 
@@ -182,7 +182,7 @@ pub(super) fn obstacle(host: &HostDirectory) -> Option<VolumeObstacle> {
 /// Warns of mounts that would keep InfluxDB's data but do not keep Quorate's.
 pub(super) fn warn_of_mounts(dir: &Path) {
     let volume = dir.parent().unwrap_or(dir);
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mounts = directories::mounts();
     let points: Vec<_> =
         mounts.lines().filter_map(|line| line.split(' ').nth(4)).map(Path::new).collect();
     let is_mounted = |path: &Path| points.contains(&path);
@@ -195,10 +195,17 @@ pub(super) fn warn_of_mounts(dir: &Path) {
     }
 }
 
-/// Says where the data goes.
+/// Whether the files at a path, which need not exist, outlive the container.
+pub(super) fn is_kept(path: &Path) -> bool {
+    let mounts = directories::mounts();
+    MountEntry::of(&directories::existing(path), &mounts).is_none_or(|mount| mount.is_kept())
+}
+
+/// Says where the data goes, and what to do if it would not stay there.
 pub(super) fn place(dir: &Path) -> String {
-    format!(
-        "Quorate keeps all its data in {0}. Mount a volume at {0} or above it, or the data is lost with this container",
-        dir.display()
-    )
+    let place = format!("Quorate keeps all its data in {}", dir.display());
+    if is_kept(dir) {
+        return place;
+    }
+    format!("{place}. Mount a volume there or above it, or the data is lost with this container")
 }

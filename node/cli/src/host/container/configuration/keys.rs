@@ -2,11 +2,18 @@
 //!
 //! Invariant: the file and the variables use this one table. An unlisted key has no effect.
 
-use self::ConfigKeyClass::{Followed, Tuning, Unsupported};
+use self::ConfigKeyClass::{Followed, Pause, Tuning, Unsupported};
 
 pub(in crate::host::container) const PREFIX: &str = "INFLUXDB_";
 pub(in crate::host::container) const AUTHENTICATION: &str = "INFLUXDB_HTTP_AUTH_ENABLED";
 pub(in crate::host::container) const HTTP_SWITCH: &str = "INFLUXDB_HTTP_ENABLED";
+pub(in crate::host::container) const RETENTION_SWITCH: &str = "INFLUXDB_RETENTION_ENABLED";
+pub(in crate::host::container) const QUERIES_SWITCH: &str = "INFLUXDB_CONTINUOUS_QUERIES_ENABLED";
+/// The limits on writes that Quorate has too, each with the variable of its own setting.
+pub(in crate::host::container) const OWN_LIMITS: [(&str, &str); 2] = [
+    ("INFLUXDB_HTTP_MAX_BODY_SIZE", "QUORATE__GATEWAY_SETTINGS__MAX_BODY_BYTES"),
+    ("INFLUXDB_DATA_MAX_SERIES_PER_DATABASE", "QUORATE__SHARD__MAX_SERIES_PER_DATABASE"),
+];
 pub(in crate::host::container) const USUAL_CERTIFICATE: &str = "/etc/ssl/influxdb.pem";
 /// The sections that a file may have several times.
 pub(super) const REPEATED_SECTIONS: [&str; 4] = ["udp", "graphite", "collectd", "opentsdb"];
@@ -18,6 +25,8 @@ pub(in crate::host::container) enum ConfigKeyClass {
     /// The key decides who can connect, or where points come from. The text says what Quorate does
     /// instead.
     Unsupported(UnsupportedWhen, &'static str),
+    /// The key pauses work that changes the data, and that Quorate always does.
+    Pause,
     /// The key has no effect.
     Tuning,
 }
@@ -26,8 +35,6 @@ pub(in crate::host::container) enum ConfigKeyClass {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::host::container) enum UnsupportedWhen {
     Always,
-    /// It is an address that other machines reach.
-    Public,
     /// Authentication is on.
     Logins,
     /// HTTPS is on.
@@ -72,11 +79,6 @@ const KEYS: &[(&str, &str, ConfigKeyClass)] = &[
     ("COLLECTD_READ_BUFFER", "0", Followed),
     ("COLLECTD_SECURITY_LEVEL", "none", Followed),
     (
-        "BIND_ADDRESS",
-        "127.0.0.1:8088",
-        Unsupported(UnsupportedWhen::Public, "Quorate has no port for 'influxd backup'"),
-    ),
-    (
         "HTTP_ENABLED",
         "true",
         Unsupported(UnsupportedWhen::Always, "Quorate serves HTTP on the loopback address"),
@@ -113,6 +115,9 @@ const KEYS: &[(&str, &str, ConfigKeyClass)] = &[
         Unsupported(UnsupportedWhen::Section("opentsdb"), "Quorate has no OpenTSDB listener"),
     ),
     ("IFQL_ENABLED", "false", Unsupported(UnsupportedWhen::Always, "Quorate has no port for IFQL")),
+    ("RETENTION_ENABLED", "true", Pause),
+    ("CONTINUOUS_QUERIES_ENABLED", "true", Pause),
+    ("BIND_ADDRESS", "127.0.0.1:8088", Tuning),
     ("REPORTING_DISABLED", "false", Tuning),
     ("REPORTING_ENABLED", "false", Tuning),
     ("META_RETENTION_AUTOCREATE", "true", Tuning),
@@ -143,7 +148,6 @@ const KEYS: &[(&str, &str, ConfigKeyClass)] = &[
     ("COORDINATOR_MAX_SELECT_POINT", "0", Tuning),
     ("COORDINATOR_MAX_SELECT_SERIES", "0", Tuning),
     ("COORDINATOR_MAX_SELECT_BUCKETS", "0", Tuning),
-    ("RETENTION_ENABLED", "true", Tuning),
     ("RETENTION_CHECK_INTERVAL", "30m", Tuning),
     ("SHARD_PRECREATION_ENABLED", "true", Tuning),
     ("SHARD_PRECREATION_CHECK_INTERVAL", "10m", Tuning),
@@ -199,7 +203,6 @@ const KEYS: &[(&str, &str, ConfigKeyClass)] = &[
     ("OPENTSDB_BATCH_PENDING", "5", Tuning),
     ("OPENTSDB_BATCH_TIMEOUT", "1s", Tuning),
     ("OPENTSDB_LOG_POINT_ERRORS", "true", Tuning),
-    ("CONTINUOUS_QUERIES_ENABLED", "true", Tuning),
     ("CONTINUOUS_QUERIES_LOG_ENABLED", "true", Tuning),
     ("CONTINUOUS_QUERIES_QUERY_STATS_ENABLED", "false", Tuning),
     ("CONTINUOUS_QUERIES_RUN_INTERVAL", "1s", Tuning),
@@ -223,7 +226,7 @@ pub(in crate::host::container) fn unsupported_keys()
 -> impl Iterator<Item = (String, UnsupportedWhen, &'static str)> {
     KEYS.iter().filter_map(|&(key, _, class)| match class {
         Unsupported(when, instead) => Some((format!("{PREFIX}{key}"), when, instead)),
-        Followed | Tuning => None,
+        Followed | Pause | Tuning => None,
     })
 }
 

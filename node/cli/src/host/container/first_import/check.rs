@@ -23,11 +23,12 @@ use crate::{
             ContainerArgs,
             configuration::keys::AUTHENTICATION,
             findings::StartupObstacles,
+            paused::PausedWork,
             variables::{ContainerVariables, InitialSetup},
             volume,
         },
     },
-    node::directories::{self, MountEntry},
+    node::directories,
     secret,
     table::bytes,
 };
@@ -62,11 +63,16 @@ pub(super) fn everything(
     }
 
     // Every user may read `meta.db`, even one that can read no value.
-    let accounts = match survey {
-        InfluxFilesSurvey::Stopped(files) => Some(files.accounts),
-        _ => directories.paths.read_meta().ok().map(|meta| accounts(&meta)),
+    let definitions = match survey {
+        InfluxFilesSurvey::Stopped(files) => Some((files.accounts, files.paused.clone())),
+        _ => {
+            directories.paths.read_meta().ok().map(|meta| (accounts(&meta), PausedWork::of(&meta)))
+        }
     };
-    if let Some(accounts) = accounts {
+    if let Some((accounts, paused)) = definitions {
+        if !variables.service.accepts_differences {
+            findings.obstacles.extend(variables.service.paused.obstacles(&paused));
+        }
         findings.check_logins(accounts, variables);
     }
 
@@ -117,12 +123,7 @@ impl StartupObstacles {
 
     /// Refuses to copy a history that outlives the container into a directory that does not.
     fn check_mounts(&mut self, host: &HostDirectory, directories: &InfluxDirectories) {
-        let mounts = directories::mounts();
-        let is_kept = |path: &Path| {
-            MountEntry::of(&directories::existing(path), &mounts)
-                .is_none_or(|mount| mount.is_kept())
-        };
-        if is_kept(&host.dir) || !is_kept(&directories.paths.data) {
+        if volume::is_kept(&host.dir) || !volume::is_kept(&directories.paths.data) {
             return;
         }
 
@@ -186,11 +187,11 @@ impl StartupObstacles {
     fn check_logins(&mut self, accounts: InfluxUserKinds, variables: &ContainerVariables) {
         // A file that cannot be read may have the answer.
         let service = &variables.service;
-        if service.is_open || service.lacks_file || accounts.has_admin {
+        if service.is_open || service.lacks_file() || accounts.has_admin {
             return;
         }
 
-        if service.has_chosen_logins {
+        if service.has_chosen_logins() {
             if !accounts.has_user && !variables.has_users {
                 self.obstacles.push("InfluxDB had no user, so nobody could log in".to_owned());
                 self.variables.push("INFLUXDB_ADMIN_USER=admin".to_owned());

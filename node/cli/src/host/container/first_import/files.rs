@@ -21,6 +21,7 @@ use crate::{
         container::{
             configuration::{InfluxConfiguration, InfluxSetting, SettingsLayer, file},
             last_start::LastStart,
+            paused::PausedWork,
             volume,
         },
     },
@@ -129,6 +130,11 @@ impl InfluxDirectories {
     pub(super) fn meta_digest(&self) -> u64 {
         let hash = digest(&SHA256, &fs::read(self.meta_file()).unwrap_or_default());
         hash.as_ref().first_chunk().copied().map_or(0, u64::from_le_bytes)
+    }
+
+    /// Whether InfluxDB has continuous queries, as far as this user can see.
+    pub(in crate::host::container) fn have_queries(&self) -> bool {
+        self.paths.read_meta().is_ok_and(|meta| !PausedWork::of(&meta).queries.is_empty())
     }
 
     /// Whether an InfluxDB has run here. A directory `meta` that this user may not enter counts

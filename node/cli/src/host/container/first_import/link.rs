@@ -26,7 +26,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 
 use super::files::InfluxDirectories;
-use crate::{fail::Fail, host::HostDirectory};
+use crate::{
+    fail::Fail,
+    host::{HostDirectory, container::paused::PausedWork},
+};
 
 /// The variable by which root tells the process that follows it the id of the reader. Standard
 /// input is then the socket.
@@ -65,6 +68,7 @@ pub(super) struct InfluxFileListing {
     /// The last write, in seconds since the Unix epoch.
     pub(super) modified_s: u64,
     pub(super) accounts: InfluxUserKinds,
+    pub(super) paused: PausedWork,
 }
 
 /// The kinds of users that InfluxDB has.

@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     fail::Fail,
-    host::{DIR_VARIABLE, HostDirectory},
+    host::{DIR_VARIABLE, HostDirectory, container::paused::PausedWork},
     progress::LineThrottle,
     table::bytes,
     tell,
@@ -147,6 +147,7 @@ fn listing(source: &Source, directories: &InfluxDirectories) -> InfluxFileListin
         logins: Logins::of_files(source.meta()),
         modified_s: modified.unwrap_or_default().as_secs(),
         accounts: accounts(source.meta()),
+        paused: PausedWork::of(source.meta()),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Words the result of the import: the report in the volume, and the last lines of the log.
 //!
 //! Invariant: the log offers to remove InfluxDB's files only if Quorate has every value that they
-//! have.
+//! have, and InfluxDB would not have kept them for longer.
 
 use std::path::Path;
 
@@ -87,11 +87,13 @@ fn name(report: &MeasurementReport) -> String {
     format!("{database}.{policy}: measurement {measurement:?}")
 }
 
-/// The lines with which the log ends the import.
+/// The lines with which the log ends the import. `paused_retention` is the label of InfluxDB's
+/// switch, if the user has accepted that Quorate ignores it.
 pub(super) fn last_lines(
     outcome: &FirstImportOutcome,
     directories: &InfluxDirectories,
     report: &Path,
+    paused_retention: Option<&str>,
 ) -> [String; 2] {
     let finished = format!(
         "note: the import has finished (values: {}); {} names what does not carry over",
@@ -104,7 +106,13 @@ pub(super) fn last_lines(
         directories.list(),
         bytes(outcome.files.disk_bytes)
     );
-    let advice = if !outcome.is_complete {
+    let advice = if let Some(label) = paused_retention {
+        format!(
+            "warning: {files}. Keep them, because {label} is false, and Quorate keeps no values \
+             that are past their retention (left out so far: {})",
+            grouped(outcome.expired)
+        )
+    } else if !outcome.is_complete {
         format!("warning: {files}. Keep them, because they have values that could not be copied")
     } else if outcome.expired > 0 {
         format!(
