@@ -30,6 +30,7 @@ pub(crate) fn classify_uncopied(
         let times = options.span.clip(*entry.times.start(), *entry.times.end());
         let is_wanted = times.is_some()
             && entry.owner.as_ref().is_none_or(|owner| options.selects(&owner.database));
+        let is_acceptable = entry.reason == Reason::Remains || entry.lacks_only_wal;
 
         let class = match entry.reason {
             Reason::Dropped if is_wanted => &mut account.dropped,
@@ -40,9 +41,9 @@ pub(crate) fn classify_uncopied(
                 account.dropped.push(format!("this is past its retention: {entry}"));
                 continue;
             }
-            Reason::Remains if options.accepts_remains => &mut account.accepted,
+            _ if is_acceptable && options.accepts_remains => &mut account.accepted,
             Reason::Remains | Reason::Missing => {
-                has_remains |= entry.reason == Reason::Remains;
+                has_remains |= is_acceptable;
                 &mut account.left_out
             }
         };

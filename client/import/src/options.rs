@@ -164,7 +164,8 @@ impl ImportOptions {
 
     /// Accepts that the *remains* among [InfluxDB's files](crate::InfluxFiles) are not copied.
     /// Those are the files that may have values which InfluxDB does not show either, such as a
-    /// shard that its metadata does not list. By default, they make the import incomplete.
+    /// shard that its metadata does not list. This also accepts a shard that lacks only its WAL
+    /// directory. By default, both make the import incomplete.
     pub fn accept_remains(mut self, accept: bool) -> Self {
         self.accepts_remains = accept;
         self

@@ -42,13 +42,16 @@ pub struct Unread {
     pub owner: Option<PolicyName>,
     /// The times that its values may have.
     pub times: RangeInclusive<i64>,
+    /// Whether a shard lacks only its WAL directory, which is empty while the shard is idle.
+    pub lacks_only_wal: bool,
     text: String,
 }
 
 impl Unread {
     /// An entry whose values may have any policy and time.
     pub(crate) fn new(reason: Reason, text: impl ToString) -> Self {
-        Self { reason, owner: None, times: i64::MIN..=i64::MAX, text: text.to_string() }
+        let times = i64::MIN..=i64::MAX;
+        Self { reason, owner: None, times, lacks_only_wal: false, text: text.to_string() }
     }
 
     pub(crate) fn of(self, owner: &PolicyName) -> Self {

@@ -95,7 +95,7 @@ pub(crate) struct ImportInfluxArgs {
     #[arg(long)]
     fix_names: bool,
     /// Succeed although files are left out that InfluxDB does not show either, such as the remains
-    /// of a dropped database
+    /// of a dropped database, or although shards lack their WAL directories
     #[arg(long)]
     accept_remains: bool,
     /// Import the users' passwords too, which works only from files; all senders must then log in

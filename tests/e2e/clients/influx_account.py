@@ -104,9 +104,13 @@ def each_class_has_its_verdict(volume: Path) -> None:
 
     source = copy(volume, "lacking")
     shutil.rmtree(source / "wal/home/autogen/1")
-    assert stamp(START) in check(source, "lacking", "incomplete", "--accept-remains")
+    said = check(source, "lacking", "incomplete")
+    assert stamp(START) in said and "--accept-remains" in said, said
+    assert stamp(START) in check(source, "lacking", "selection", "--accept-remains")
     assert_has("lacking", week(1) + week(2))
     check(source, "lacking", "selection", "--from", stamp(START + WEEK))
+    shutil.rmtree(source / "data/home/autogen/2")
+    check(source, "lacking", "incomplete", "--accept-remains")
 
     source = copy(volume, "set aside")
     (file,) = source.glob("data/home/autogen/2/*.tsm")

@@ -356,7 +356,9 @@ impl DataDirectoryLister<'_> {
             (None, Some(wal)) => (&self.directories.data, wal, "its values"),
             _ => return None,
         };
-        Some(missing_directory(name, &shard_path(root, &present.owner, id), lost))
+        let mut entry = missing_directory(name, &shard_path(root, &present.owner, id), lost);
+        entry.lacks_only_wal = pair.wal.is_none();
+        Some(entry)
     }
 
     /// Lists the files that are read, and adds entries for all others to `unread`.

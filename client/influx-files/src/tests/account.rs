@@ -264,6 +264,7 @@ fn a_shard_with_only_one_of_its_directories_is_named_with_its_times() {
     let entries = server.open().unwrap().unread();
     let found: Vec<_> = entries.iter().map(|entry| (entry.reason, entry.times.clone())).collect();
     assert_eq!(found, [(Reason::Missing, 10..=19), (Reason::Missing, 20..=29)]);
+    assert!(!entries[0].lacks_only_wal && entries[1].lacks_only_wal);
     assert!(
         entries[0].to_string().contains("from 1970-01-01T00:00:00.00000001Z"),
         "{}",

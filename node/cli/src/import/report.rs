@@ -223,8 +223,9 @@ fn tell_obstacles(report: &Report) {
     }
     if report.account.as_ref().is_some_and(|account| account.has_remains) {
         tell(
-            "note: InfluxDB does not show some of these files either. If they are stale \
-             leftovers, --accept-remains skips them without an error",
+            "note: --accept-remains skips, without an error, the files that InfluxDB does not show \
+             either, and missing WAL directories. Use it if those files are stale leftovers, or if \
+             those directories were empty",
         );
     }
 }

@@ -103,7 +103,12 @@ fn explain(error: Error) -> Fail {
     let fail = super::report::with_own_advice(&error);
     match &error {
         Error::Files(FileError::MissingDirectory { role, .. }) => {
-            fail.help(format!("--{role}-dir names the {role} directory"))
+            let fail = fail.help(format!("--{role}-dir names the {role} directory"));
+            if *role == "wal" {
+                fail.help("with an empty directory, also add --accept-remains")
+            } else {
+                fail
+            }
         }
         Error::Files(FileError::NoMetadata { path }) if path.ends_with("meta.db") => {
             fail.help("if meta.db is elsewhere, name its directory with --meta-dir")
