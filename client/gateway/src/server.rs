@@ -32,7 +32,7 @@ use quorate_influxql::Engine;
 use quorate_protocol::boxed;
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{Semaphore, oneshot},
+    sync::{Semaphore, oneshot, watch},
     task::JoinHandle,
     time::{Instant, timeout},
 };
@@ -220,6 +220,13 @@ impl Gateway {
     #[doc(hidden)]
     pub fn report_host(&self, trouble: impl Fn() -> Option<&'static str> + Send + Sync + 'static) {
         let _ = self.context.shared.host_trouble.set(Box::new(trouble));
+    }
+
+    /// With HTTPS, watches why the files of a renewed certificate cannot be loaded.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn renewal_error(&self) -> Option<watch::Receiver<Option<String>>> {
+        self.context.tls.as_ref().map(|tls| tls.renewal_error.subscribe())
     }
 
     /// Enables `/metrics` for tokens that have the admin role or may read all databases. The

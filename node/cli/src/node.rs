@@ -339,6 +339,7 @@ async fn run_once(
         () = node.outlived() => again = true,
         why = node.broken() => broken = Some(why),
         () = notices::show(&node, args.serving.config.as_deref()) => {}
+        () = hosted::show_renewal_errors(&node, gateway.as_ref()) => {}
         () = reload(&node, gateway.as_ref(), args, settings, hangups) => {}
     }
     let addresses =

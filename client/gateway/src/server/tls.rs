@@ -24,7 +24,7 @@ use rustls::{
 };
 use tokio::{
     net::TcpStream,
-    sync::Notify,
+    sync::{Notify, watch},
     task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
@@ -75,6 +75,8 @@ pub(crate) struct TlsTerminator {
     acceptor: TlsAcceptor,
     presented: Arc<PresentedCertificate>,
     check_requested: Notify,
+    /// Why the files cannot be loaded, for as long as that is so.
+    pub(crate) renewal_error: watch::Sender<Option<String>>,
     /// When a failed handshake was last logged.
     failure_logged_at: Mutex<Option<Instant>>,
 }
@@ -103,6 +105,7 @@ impl TlsTerminator {
             acceptor,
             presented,
             check_requested: Notify::new(),
+            renewal_error: watch::Sender::new(None),
             failure_logged_at: Mutex::default(),
         })
     }
@@ -173,6 +176,9 @@ impl TlsTerminator {
             // certificate stays in use.
             let Ok((held, found)) = checked.await else { return };
             pair = held;
+            if pair.is_current() {
+                self.renewal_error.send_if_modified(|error| error.take().is_some());
+            }
 
             match found {
                 Ok(None) => {}
@@ -188,6 +194,7 @@ impl TlsTerminator {
                 Err(error) => {
                     count("refused");
                     tracing::warn!("{error}; the gateway keeps its current certificate");
+                    self.renewal_error.send_replace(Some(error.to_string()));
                 }
             }
         }

@@ -16,6 +16,7 @@ use documented::{Documented, DocumentedFields};
 use quorate_client::{Client, ClientConfig};
 use quorate_gateway::{Gateway, GatewayConfig, GatewayError, ListenAddress};
 use quorate_node::Node;
+use quorate_protocol::message::Notice;
 use quorate_transport::{env::Env, local_node::LocalNode};
 use serde::{Deserialize, Serialize};
 
@@ -106,6 +107,28 @@ impl HostedGatewayConfig {
         gateway.report_host(move || view.withdrawn_for());
         Ok(Some(gateway))
     }
+}
+
+/// Lets the node show a notice while its gateway cannot load a renewed certificate. Never returns.
+pub(super) async fn show_renewal_errors(node: &Node, gateway: Option<&Gateway>) {
+    const KIND: &str = "https_certificate";
+
+    if let Some(mut errors) = gateway.and_then(Gateway::renewal_error) {
+        // The gateway may have found an error before this subscription.
+        errors.mark_changed();
+        while errors.changed().await.is_ok() {
+            let Some(error) = errors.borrow_and_update().clone() else {
+                node.end_host_notice(KIND);
+                continue;
+            };
+            let detail = format!(
+                "{error}. The gateway keeps its earlier certificate, but the next start would \
+                 fail. Correct that file, and let the node's user read it"
+            );
+            node.report_host(Notice { kind: KIND.to_owned(), detail, stops: false });
+        }
+    }
+    std::future::pending().await
 }
 
 /// The address at which a program on this machine reaches a listener, which may be bound to a

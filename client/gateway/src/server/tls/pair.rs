@@ -84,19 +84,33 @@ impl KeyPairPaths {
             error => unusable(&self.key, describe_pem_error(&error)),
         })?;
 
-        match CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider()) {
-            Ok(certified) => Ok(Arc::new(certified)),
-            Err(rustls::Error::InconsistentKeys(_)) => {
+        let key = aws_lc_rs::sign::any_supported_type(&key)
+            .map_err(|error| unusable(&self.key, error))?;
+        let certified = CertifiedKey::new(chain, key);
+        match keys_match(&certified) {
+            Some(true) => Ok(Arc::new(certified)),
+            Some(false) => {
                 let cert = self.cert.display();
                 Err(unusable(
                     &self.key,
                     format!("the private key does not match the first certificate in {cert}"),
                 ))
             }
-            Err(error @ rustls::Error::InvalidCertificate(_)) => Err(unusable(&self.cert, error)),
-            Err(error) => Err(unusable(&self.key, error)),
+            None => Err(unusable(&self.cert, "its first certificate is not valid X.509")),
         }
     }
+}
+
+/// Whether the first certificate has the public half of the key, or `None` if it is malformed.
+fn keys_match(certified: &CertifiedKey) -> Option<bool> {
+    if certified.keys_match().is_ok() {
+        return Some(true);
+    }
+
+    // rustls parses only the certificates that it would accept from a peer. Senders accept others
+    // too, such as those of version 1, which `openssl x509 -req` makes.
+    let (_, leaf) = x509_parser::parse_x509_certificate(certified.cert.first()?).ok()?;
+    Some(certified.key.public_key().is_some_and(|key| key.as_ref() == leaf.public_key().raw))
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
@@ -199,6 +213,11 @@ impl ReloadableKeyPair {
     /// be in progress, so the next check should come soon.
     pub(super) const fn in_doubt(&self) -> bool {
         matches!(self.unusable, Some((_, false)))
+    }
+
+    /// Whether the files had the pair in use at the last check.
+    pub(super) const fn is_current(&self) -> bool {
+        self.unusable.is_none()
     }
 
     /// The validity period of the certificate, if it can be read.

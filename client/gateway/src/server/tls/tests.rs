@@ -22,6 +22,24 @@ use tokio_rustls::{TlsConnector, client};
 use super::*;
 use crate::{Gateway, GatewayConfig, GatewayError};
 
+/// A certificate of version 1 with its key, from `openssl x509 -req` of OpenSSL 3.0.
+const VERSION_1: &str = "\
+-----BEGIN CERTIFICATE-----
+MIIBJDCBywIUaEn8ui9kmMTI4YTu4L0803pVYmQwCgYIKoZIzj0EAwIwFDESMBAG
+A1UEAwwJbG9jYWxob3N0MCAXDTI3MDEwNDIwMjMyNloYDzIxMjYxMjExMjAyMzI2
+WjAUMRIwEAYDVQQDDAlsb2NhbGhvc3QwWTATBgcqhkjOPQIBBggqhkjOPQMBBwNC
+AARYl+uPr/c9aEDfwFzY5kDg3I9Oq0IGUC5+TFb9El0aoPgDCt3jiYaMA+o2uynr
+iWGfRBDoMrkioWBlwZ3Y540kMAoGCCqGSM49BAMCA0gAMEUCIB0yvgcdamYbwPQb
+3VTFr4ukCNziCIisZCKcDy6GB1ZeAiEAxec91O/iK4yeU7wHz69gmWeEB4GXB4//
+N2b0uskz3VU=
+-----END CERTIFICATE-----
+-----BEGIN PRIVATE KEY-----
+MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQgoOMTh3RnyooQtNK8
+CA8LEYanXDoag0CwlyN2H2brXAWhRANCAARYl+uPr/c9aEDfwFzY5kDg3I9Oq0IG
+UC5+TFb9El0aoPgDCt3jiYaMA+o2uynriWGfRBDoMrkioWBlwZ3Y540k
+-----END PRIVATE KEY-----
+";
+
 /// A CA and a directory `h1` with a certificate for localhost.
 struct Fixture {
     dir: tempfile::TempDir,
@@ -148,6 +166,59 @@ fn a_certificate_is_taken_from_a_directory_from_two_files_or_from_one() {
     fixture.ca.issue_client(dir, "app", role, now, Existing::Refuse).unwrap();
     let client = ReloadableKeyPair::open(&dir.join("app"), None).unwrap_err().to_string();
     assert!(client.contains("'quorate certs node'"), "{client}");
+}
+
+#[test]
+fn a_certificate_of_version_1_is_taken_only_with_its_own_key() {
+    let fixture = Fixture::new();
+    let mut pair = fixture.pair();
+    let cert = fixture.file(LEAF_CERT);
+    fs::write(&cert, VERSION_1).unwrap();
+
+    let at_start = ReloadableKeyPair::open(&fixture.file(""), None).unwrap_err();
+    assert!(pair.changed().unwrap().is_none());
+    let at_renewal = pair.changed().unwrap_err();
+    for error in [at_start, at_renewal] {
+        assert!(error.to_string().contains("key does not match"), "{error}");
+    }
+
+    fs::write(fixture.file(LEAF_KEY), VERSION_1).unwrap();
+    let expected = [CertificateDer::from_pem_file(&cert).unwrap()];
+    assert_eq!(pair.changed().unwrap().expect("both are there").cert, expected);
+    assert_eq!(fixture.pair().current().cert, expected);
+
+    fs::write(&cert, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").unwrap();
+    let malformed = ReloadableKeyPair::open(&fixture.file(""), None).unwrap_err().to_string();
+    assert!(malformed.contains("not valid X.509"), "{malformed}");
+}
+
+#[tokio::test]
+async fn the_error_of_a_renewal_lasts_until_the_files_are_usable() {
+    let fixture = Fixture::new();
+    let (client, _silent) = fixture.client();
+    let config = GatewayConfig {
+        tls_cert: Some(fixture.file("")),
+        tls_poll_ms: 1,
+        ..GatewayConfig::default()
+    };
+    let gateway = Gateway::start(client, "127.0.0.1:0".parse().unwrap(), config).await.unwrap();
+    let mut errors = gateway.renewal_error().unwrap();
+    let key = fs::read(fixture.file(LEAF_KEY)).unwrap();
+
+    let limit = Duration::from_secs(60);
+    for is_undone in [true, false] {
+        fs::remove_file(fixture.file(LEAF_KEY)).unwrap();
+        let names_key =
+            |error: &Option<String>| error.as_ref().is_some_and(|why| why.contains(LEAF_KEY));
+        timeout(limit, errors.wait_for(names_key)).await.unwrap().unwrap();
+
+        if is_undone {
+            fs::write(fixture.file(LEAF_KEY), &key).unwrap();
+        } else {
+            fixture.renew();
+        }
+        timeout(limit, errors.wait_for(Option::is_none)).await.unwrap().unwrap();
+    }
 }
 
 #[tokio::test]
