@@ -227,6 +227,7 @@ mod repair {
 mod sick_node {
     mod asking;
     mod network_threads;
+    mod slow_reads;
     mod stopping;
     mod withdrawal;
 }

@@ -4,13 +4,15 @@
 //! The stores register each call while it runs, and [`DiskWatch::run`] polls the running calls.
 //! `files` registers the calls on all files but LMDB's, `threads` distinguishes a blocked thread
 //! from one that computes, and `simulation` injects faults into the disk of a simulated node.
-//! `precondition` lets the node stop all changes of its directory.
+//! `latency` times a single request, and `precondition` lets the node stop all changes of its
+//! directory.
 //!
 //! Invariants: no lock of the watch is held during a disk call. The age of a call grows only when
 //! the watch polls it, so a suspended process or a jump of the clock does not look like a stall.
 //! The watch sleeps while no call runs.
 
 mod files;
+mod latency;
 mod precondition;
 mod simulation;
 #[cfg(test)]
@@ -32,7 +34,7 @@ use tokio::{
 };
 
 use self::threads::{ThreadActivity, ThreadProcDir};
-pub use self::{precondition::Precondition, simulation::DiskFault};
+pub use self::{latency::LatencySample, precondition::Precondition, simulation::DiskFault};
 use crate::executor::{Executor, Stopped};
 
 /// A healthy disk hardly ever lets a small call wait for this long.
@@ -97,6 +99,10 @@ struct DiskWatchShared {
     state: Mutex<DiskCallTable>,
     /// Wakes `DiskWatch::run` when a call begins while it sleeps.
     call_begun: Notify,
+    /// Wakes `DiskWatch::read_waits`.
+    read_waits: Notify,
+    /// The queue of a simulated disk with slow reads, which serves one request at a time.
+    simulated_queue: tokio::sync::Mutex<()>,
     /// Wakes the simulated calls that wait because of a fault.
     fault_changed: Notify,
     precondition: OnceLock<Arc<dyn Precondition>>,
@@ -115,6 +121,8 @@ struct DiskCallTable {
     recent_syncs: VecDeque<(Instant, Duration)>,
     /// The fault that a simulation has injected.
     fault: Option<DiskFault>,
+    /// The requests that a simulated disk with slow reads has served.
+    simulated_requests: u32,
 }
 
 #[derive(Debug)]
@@ -225,6 +233,11 @@ impl DiskWatch {
         }
     }
 
+    /// Returns once a poll has found a read asleep on the disk, since this call last returned.
+    pub async fn read_waits(&self) {
+        self.0.read_waits.notified().await;
+    }
+
     /// The latencies as of the last poll.
     pub fn times(&self) -> Times {
         let state = self.0.state.locked();
@@ -289,6 +302,10 @@ impl DiskWatch {
         // resets its age.
         for (key, thread) in threads {
             let Some((activity, progress)) = thread.inspect() else { continue };
+            if key.0 == Call::Read && activity == ThreadActivity::Sleeps {
+                self.0.read_waits.notify_one();
+            }
+
             let mut state = self.0.state.locked();
             let Some(entry) = state.running_calls.get_mut(&key) else { continue };
             let has_advanced =
@@ -303,8 +320,12 @@ impl DiskWatch {
 
         // All other calls only wait, so they always age.
         let mut state = self.0.state.locked();
-        for entry in state.running_calls.values_mut().filter(|entry| entry.thread.is_none()) {
+        let waiting = state.running_calls.iter_mut().filter(|(_, entry)| entry.thread.is_none());
+        for ((call, _), entry) in waiting {
             entry.stalled_for += step(entry);
+            if *call == Call::Read {
+                self.0.read_waits.notify_one();
+            }
         }
         state.is_looking = !state.running_calls.is_empty();
         state.is_looking

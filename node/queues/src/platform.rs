@@ -6,10 +6,12 @@
 pub(crate) mod page_cache;
 
 #[cfg(target_os = "linux")]
-pub use self::linux::{HAS_SHARED_MEMORY, OPEN_WITHOUT_ACCESS_TIME, allocate, user_address_space};
+pub use self::linux::{
+    HAS_SHARED_MEMORY, OPEN_WITHOUT_ACCESS_TIME, OPEN_WITHOUT_CACHE, allocate, user_address_space,
+};
 #[cfg(not(target_os = "linux"))]
 pub use self::portable::{
-    HAS_SHARED_MEMORY, OPEN_WITHOUT_ACCESS_TIME, allocate, user_address_space,
+    HAS_SHARED_MEMORY, OPEN_WITHOUT_ACCESS_TIME, OPEN_WITHOUT_CACHE, allocate, user_address_space,
 };
 
 #[cfg(target_os = "linux")]
@@ -26,6 +28,9 @@ mod linux {
 
     /// The flag that keeps a read from updating a file's access time.
     pub const OPEN_WITHOUT_ACCESS_TIME: OFlags = OFlags::NOATIME;
+
+    /// The flag that makes reads go to the disk, even if the page cache has their bytes.
+    pub const OPEN_WITHOUT_CACHE: OFlags = OFlags::DIRECT;
 
     /// Allocates disk space for a range of a file, also after its end, without changing its length
     /// or content. It does nothing on file systems that do not support this.
@@ -56,6 +61,9 @@ mod portable {
 
     /// Only Linux has such a flag.
     pub const OPEN_WITHOUT_ACCESS_TIME: OFlags = OFlags::empty();
+
+    /// macOS has no such flag, so a read may come from the page cache.
+    pub const OPEN_WITHOUT_CACHE: OFlags = OFlags::empty();
 
     /// Allocates nothing, so the stores have no reserve for a full disk. On Apple's systems,
     /// rustix's `fallocate` ends with `ftruncate`, which would change the length of LMDB's files.

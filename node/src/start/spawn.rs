@@ -87,6 +87,8 @@ pub(super) fn spawn_tasks(services: &Arc<NodeServices>) {
     cx.spawn(withdrawal::run(Arc::clone(&services.disk_health)));
     cx.spawn(withdrawal::probe::run(Arc::clone(&services.disk_health)));
     cx.spawn(withdrawal::slow_leader::run(Arc::clone(cx)));
+    cx.spawn(withdrawal::slow_reads::sample(Arc::clone(&services.disk_health)));
+    cx.spawn(withdrawal::slow_reads::compare(Arc::clone(&services.disk_health)));
 
     shards.keep_reserve();
     shards.start();

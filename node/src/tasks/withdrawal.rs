@@ -6,18 +6,20 @@
 //! healthy without it. It is *withdrawn*, and refuses requests that need the disk, if each of its
 //! shards also has a quorum of healthy owners. `diagnosis` says whether the disk is sick, `probe`
 //! tests a disk that gets no writes, and `slow_leader` hands over from a leader that is merely
-//! slow.
+//! slow. `slow_reads` turns clients away from a disk whose reads are merely slow.
 //!
 //! Invariants:
 //!
 //! - The node refuses only requests that the others can serve, and keeps checking that they can.
 //! - It refuses only while its disk fails or keeps a call waiting. Only the resignation lasts for a
-//!   while longer. Apart from that, a healthy node sends and writes nothing for this module.
+//!   while longer. Apart from that, a node with a quick disk sends and writes nothing for this
+//!   module.
 //! - Every answer here comes from memory, so it cannot hang on the disk.
 
 mod diagnosis;
 pub(crate) mod probe;
 pub(crate) mod slow_leader;
+pub(crate) mod slow_reads;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,6 +44,7 @@ use tokio::time::{Instant, sleep};
 use self::{
     diagnosis::{DiskDiagnosis, DiskSymptoms},
     probe::DiskSyncProbe,
+    slow_reads::ReadLatency,
 };
 use crate::{
     context::NodeContext, disk_watch::SUSPECT, notice::notice, replica::LocalReplicas,
@@ -69,6 +72,7 @@ pub(crate) struct DiskHealthMonitor {
     replicas: Arc<LocalReplicas>,
     verdict: Mutex<DiskVerdict>,
     probe: DiskSyncProbe,
+    reads: ReadLatency,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -84,6 +88,7 @@ impl DiskHealthMonitor {
             replicas: Arc::clone(replicas),
             verdict: Mutex::default(),
             probe: DiskSyncProbe::default(),
+            reads: ReadLatency::default(),
         }
     }
 
@@ -98,10 +103,14 @@ impl DiskHealthMonitor {
 
     /// Answers `ReadVitals`.
     pub(crate) fn vitals(&self, asker: NodeId) -> Vitals {
-        if asker != NodeId(0) {
+        let mut times = self.cx.disk.times();
+        if asker == NodeId(0) {
+            self.reads.adjust_for_client(&mut times);
+        } else {
             self.probe.request_for_peer();
+            self.reads.adjust_for_member(&mut times);
         }
-        let times = self.cx.disk.times();
+
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         Vitals {
             meta_index: self.cx.routing.index(),

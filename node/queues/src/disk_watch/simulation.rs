@@ -8,9 +8,9 @@
 use std::{io, time::Duration};
 
 use quorate_memory::MutexExt;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::{Call, DiskWatch};
+use super::{Call, DiskWatch, LatencySample};
 
 /// What is wrong with a simulated disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,11 +23,20 @@ pub enum DiskFault {
     FailedSyncs,
     /// No read of a shard returns.
     HungReads,
+    /// The disk serves the requests of reads one at a time, and syncs wait behind them.
+    SlowReads {
+        /// The time of each request.
+        latency: Duration,
+        /// The requests that a read of a shard makes in turn. Cached data needs none.
+        requests: u32,
+    },
 }
 
 /// The number under which a hung call is registered. Like a blocked thread, it stays registered
 /// when its caller goes away.
 const HUNG_CALL_NUMBER: u64 = 0;
+/// How often a sync joins the queue of a disk with slow reads.
+const WRITES_PER_SYNC: u32 = 4;
 
 impl DiskWatch {
     /// Begins or ends a fault. The calls that are waiting because of the previous fault continue.
@@ -63,8 +72,36 @@ impl DiskWatch {
                 self.insert(&mut self.0.state.locked(), (call, HUNG_CALL_NUMBER), None);
                 changed.await;
             }
+            (DiskFault::SlowReads { requests, .. }, true) => {
+                for _ in 0..requests {
+                    // Like a real read, this one is blocked only since its last page.
+                    let _running = self.begin_on(call, None);
+                    self.simulate_request().await;
+                }
+            }
+            (DiskFault::SlowReads { .. }, false) => {
+                let _running = self.begin_on(call, None);
+                for _ in 0..WRITES_PER_SYNC {
+                    drop(self.0.simulated_queue.lock().await);
+                }
+            }
             _ => {}
         }
+    }
+
+    /// Waits until a disk with slow reads has served one request.
+    pub(super) async fn simulate_request(&self) -> LatencySample {
+        let begun = Instant::now();
+        let served_before = self.0.state.locked().simulated_requests;
+        let _turn = self.0.simulated_queue.lock().await;
+        let other_requests = self.0.state.locked().simulated_requests - served_before;
+
+        let fault = self.0.state.locked().fault;
+        if let Some(DiskFault::SlowReads { latency, .. }) = fault {
+            sleep(latency).await;
+            self.0.state.locked().simulated_requests += 1;
+        }
+        LatencySample { took: begun.elapsed(), other_requests }
     }
 
     /// Fails if the fault lets syncs fail.

@@ -9,6 +9,8 @@ use std::{
     thread,
 };
 
+use futures_util::FutureExt;
+
 use super::*;
 
 /// Looks up to `most` times, until the times are as wanted.
@@ -34,6 +36,27 @@ fn a_read_that_sleeps_in_the_kernel_is_blocked() {
     });
     assert!(times.read >= SUSPECT && times.blocked_read == times.read, "{times:?}");
     assert_eq!(watch.times(), Times::default());
+    assert!(watch.read_waits().now_or_never().is_some());
+}
+
+#[tokio::test]
+async fn the_latency_is_sampled_from_any_shard_that_has_a_file() {
+    // The directory for temporary files may be in memory, where direct reads are not supported.
+    let program = std::env::current_exe().unwrap();
+    let shards = tempfile::tempdir_in(program.parent().unwrap()).unwrap();
+    let watch = DiskWatch::default();
+    let sample = || watch.sample_latency(Executor::Thread, shards.path().to_owned());
+    assert!(sample().await.is_none());
+
+    for shard in ["1", "2", "3"] {
+        std::fs::create_dir(shards.path().join(shard)).unwrap();
+    }
+    assert!(sample().await.is_none());
+
+    std::fs::write(shards.path().join("2/data.mdb"), [1; 20_000]).unwrap();
+    for _ in 0..50 {
+        assert!(sample().await.is_some());
+    }
 }
 
 #[test]
