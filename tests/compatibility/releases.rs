@@ -13,7 +13,7 @@
 //! field with another type in each policy. Those of 5bd61798 and b73c4803 have the same contents,
 //! with all their shards in format 2. That of ed3c11fa adds a saved rewrite, that of 8443fb9b the
 //! place at which each directory has served, and that of 29020aae a database and a password that
-//! were imported from InfluxDB's files.
+//! were imported from InfluxDB's files. That of 1c35bcdb has the same contents.
 
 /// The client's examples of 3e7cdcc, which must compile.
 #[path = "../released/examples"]
@@ -256,19 +256,31 @@ fn the_data_of_8443fb9b_opens_whole_at_another_place() {
     real(async { check_with_rewrite(&reopen("8443fb9b").await).await });
 }
 
+/// Checks an archive that also has a database and a password from InfluxDB's files.
+async fn check_with_import(cluster: &Processes) {
+    check_export(cluster, &["moved"], "moved.lp").await;
+    check_with_rewrite(cluster).await;
+
+    let gateway = GatewayProcess::start(cluster, &[]).await;
+    for (password, status) in [("th%C3%AFrd", 204), ("first", 401)] {
+        let path = format!("/write?db=moved&u=roof&p={password}");
+        check_password(&gateway, &path, "sun w=2", status).await;
+    }
+}
+
 #[test]
 #[ignore = "slow"]
 fn the_data_of_29020aae_opens_whole_with_its_imported_database_and_password() {
     real_within(std::time::Duration::from_secs(300), async {
-        let cluster = reopen("29020aae").await;
-        check_export(&cluster, &["moved"], "moved.lp").await;
-        check_with_rewrite(&cluster).await;
+        check_with_import(&reopen("29020aae").await).await;
+    });
+}
 
-        let gateway = GatewayProcess::start(&cluster, &[]).await;
-        for (password, status) in [("th%C3%AFrd", 204), ("first", 401)] {
-            let path = format!("/write?db=moved&u=roof&p={password}");
-            check_password(&gateway, &path, "sun w=2", status).await;
-        }
+#[test]
+#[ignore = "slow"]
+fn the_data_of_1c35bcdb_opens_whole_and_its_rewrite_is_undone() {
+    real_within(std::time::Duration::from_secs(300), async {
+        check_with_import(&reopen("1c35bcdb").await).await;
     });
 }
 
