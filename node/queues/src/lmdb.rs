@@ -504,7 +504,7 @@ impl<const N: usize> Environment<N> {
                 other => other,
             };
             let txn = txn.map_err(|e| self.wrap(e))?;
-            let follows_walks = !self.map.is_small();
+            let follows_walks = pattern == AccessPattern::Lookup && !self.map.is_small();
             prefetch::within_map(self.map.addresses().end, follows_walks, || body(&txn, tables));
             Ok(())
         })

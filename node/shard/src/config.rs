@@ -156,7 +156,7 @@ pub struct Config {
     /// How often the node verifies all stored data in the background, in seconds; default 604,800,
     /// a week. With less, damage is found and repaired sooner. 0 turns background verification off.
     pub verify_interval_s: u64,
-    /// Bytes per second that background verification reads; default 4 MiB, which covers 1.2 TB in a
+    /// Bytes per second that background verification reads; default 4 MiB, which covers 2.4 TB in a
     /// week.
     pub verify_rate_bytes: u64,
     /// How long "busy" tells the sender to wait, in milliseconds; default 50.

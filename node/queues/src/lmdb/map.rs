@@ -34,9 +34,9 @@ pub const SMALL_FILE_ENTRIES: u64 = 1024;
 /// All pages of a file of at most this size are upper pages, because one request for all of them
 /// takes less time than several for a few.
 const TINY_FILE_BYTES: u64 = 128 << 10;
-/// In a larger file, the upper pages include all children of a page with at most this many, and
-/// otherwise its first child.
-const FEW_CHILDREN: usize = 4;
+/// In a larger file, the upper pages are the roots of the B-trees and the paths to their first
+/// leaves. A page with at most this many leaves brings all of them.
+const FEW_LEAVES: usize = 4;
 /// How long a file counts as cold after it was found so. The requests of one query come within
 /// this time, and only the first of them finds the upper pages missing.
 const COLD_DURATION: Duration = Duration::from_secs(1);
@@ -64,9 +64,9 @@ struct ReadAroundState {
 /// What is known about the file's pages in the page cache.
 #[derive(Default)]
 struct CacheState {
-    /// The offsets of the upper pages. Commits move some of them, which only makes advice less
-    /// useful.
+    /// The offsets of the upper pages, as of the commit with the id `commit`.
     upper_pages: Vec<Range<u64>>,
+    commit: usize,
     /// When the file was last found cold.
     found_cold: Option<Instant>,
     /// Whether all pages of the B-trees were asked for since then, and since the file was mapped.
@@ -96,24 +96,29 @@ impl FileMap {
         self.page_bytes.store(trees.meta.page_bytes, Relaxed);
         self.read_around.locked().is_on = false;
 
-        let upper_pages = self.prefetch_upper_pages(&trees);
-        *self.cache.locked() = CacheState { upper_pages, ..CacheState::default() };
+        *self.cache.locked() = CacheState::default();
+        self.prefetch_upper_pages(&trees);
         Ok(())
     }
 
-    /// Finds the upper pages, asks for them, and returns their offsets.
-    fn prefetch_upper_pages(&self, trees: &TreeReader<'_>) -> Vec<Range<u64>> {
+    /// Finds the upper pages, asks for them, and remembers them.
+    fn prefetch_upper_pages(&self, trees: &TreeReader<'_>) {
         let tables = trees.tables().unwrap_or_default();
         let entries = tables.iter().fold(0, |sum, table| table.entries.saturating_add(sum));
         let is_small = entries as u64 <= SMALL_FILE_ENTRIES;
         self.is_small.store(is_small, Relaxed);
 
         let whole = 0..trees.offsets(trees.meta.last_page).end;
-        if whole.end <= TINY_FILE_BYTES {
+        let upper_pages = if whole.end <= TINY_FILE_BYTES {
             prefetch_ranges(trees.file, [whole.clone()]);
-            return vec![whole];
-        }
-        trees.prefetch(&tables, is_small)
+            vec![whole]
+        } else {
+            trees.prefetch(&tables, is_small)
+        };
+
+        let mut cache = self.cache.locked();
+        cache.upper_pages = upper_pages;
+        cache.commit = trees.meta.transaction;
     }
 
     pub(super) fn is_small(&self) -> bool {
@@ -158,17 +163,19 @@ impl FileMap {
         }
         let Ok(file) = env.try_clone_inner_file() else { return true };
 
-        // The remembered pages arrive together. The search then waits only for those that have
-        // moved.
-        let remembered = self.cache.locked().upper_pages.clone();
-        prefetch_ranges(&file, remembered);
-        let upper_pages = TreeReader::new(&file).map(|trees| self.prefetch_upper_pages(&trees));
-
-        *self.cache.locked() = CacheState {
-            upper_pages: upper_pages.unwrap_or_default(),
-            found_cold: Some(Instant::now()),
-            has_all_trees: false,
+        let (remembered, commit) = {
+            let mut cache = self.cache.locked();
+            cache.found_cold = Some(Instant::now());
+            cache.has_all_trees = false;
+            (cache.upper_pages.clone(), cache.commit)
         };
+        prefetch_ranges(&file, remembered);
+
+        // Later commits have moved some of those pages.
+        if let Some(trees) = TreeReader::new(&file).filter(|trees| trees.meta.transaction != commit)
+        {
+            self.prefetch_upper_pages(&trees);
+        }
         true
     }
 
@@ -285,8 +292,8 @@ impl<'a> TreeReader<'a> {
             for (branch, height) in std::mem::take(&mut level) {
                 let children = if height > 1 { self.children(branch) } else { None };
                 let children = children.unwrap_or_default();
-                let count =
-                    if wants_all || children.len() <= FEW_CHILDREN { usize::MAX } else { 1 };
+                let are_few_leaves = height == 2 && children.len() <= FEW_LEAVES;
+                let count = if wants_all || are_few_leaves { usize::MAX } else { 1 };
                 level.extend(children.into_iter().take(count).map(|child| (child, height - 1)));
             }
         }

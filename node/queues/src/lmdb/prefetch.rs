@@ -41,10 +41,10 @@ thread_local! {
     /// another file may follow it directly.
     static MAP_END: Cell<usize> = const { Cell::new(0) };
     /// The prefetchers for the tables of that transaction, the last used one first. There are none
-    /// if all tables were asked for already.
+    /// if the tables need no read-ahead.
     static WALKS: RefCell<Option<[Prefetcher; TABLE_WALKS]>> = const { RefCell::new(None) };
-    /// The number of requests that prefetchers have made on this thread.
-    static REQUESTS: Cell<u64> = const { Cell::new(0) };
+    /// The number of page faults that the values which this thread has prefetched account for.
+    static FORESEEN_FAULTS: Cell<u64> = const { Cell::new(0) };
 }
 
 /// Runs a read transaction, whose prefetchers stop at `map_end`. Only with `follows_walks` does
@@ -67,7 +67,7 @@ pub fn prefetch_after(found: &[u8]) {
         let address = found.as_ptr().addr();
         let continued = walks.iter().position(|walk| walk.is_near(&(address..address)));
         walks[..=continued.unwrap_or(TABLE_WALKS - 1)].rotate_right(1);
-        walks[0].fetch(found);
+        walks[0].request(found);
     });
 }
 
@@ -85,25 +85,31 @@ pub struct Prefetcher {
 impl Prefetcher {
     /// Asks for all pages of a value that is about to be read, and for the following pages if the
     /// values so far lay close together. The value must come from the running read transaction.
-    #[inline]
     pub fn fetch(&mut self, value: &[u8]) {
-        let start = value.as_ptr().addr();
-        let end = start + value.len();
-        if start < self.last.start || end > self.last.end {
-            self.request(start..end);
+        // The reader may wait for each request, and for the page of the value's key.
+        let requests = self.request(value);
+        if requests > 0 {
+            FORESEEN_FAULTS.set(FORESEEN_FAULTS.get() + requests + 1);
         }
     }
 
-    fn request(&mut self, value: Range<usize>) {
+    /// Does the work of [`Self::fetch`], and returns the number of its requests.
+    fn request(&mut self, value: &[u8]) -> u64 {
+        let value = value.as_ptr().addr()..value.as_ptr().addr() + value.len();
+        if self.last.start <= value.start && value.end <= self.last.end {
+            return 0;
+        }
         let page_bytes = rustix::param::page_size();
         let pages = value.start / page_bytes * page_bytes..value.end.next_multiple_of(page_bytes);
         let wanted = self.advance(pages, page_bytes);
 
         let end = wanted.end.min(MAP_END.get());
+        let mut requests = 0;
         for start in (wanted.start..end).step_by(REQUEST_BYTES) {
             page_cache::prefetch_mapped(start..end.min(start + REQUEST_BYTES));
-            REQUESTS.set(REQUESTS.get() + 1);
+            requests += 1;
         }
+        requests
     }
 
     /// Whether these addresses continue a sequential read.
@@ -166,7 +172,7 @@ pub(super) fn prefetch_ranges(file: &File, ranges: impl IntoIterator<Item = Rang
 /// Tells whether the thread that has created it had to wait for the disk since.
 pub struct DiskWaits {
     at_start: ThreadDiskUse,
-    requests_at_start: u64,
+    foreseen_at_start: u64,
     last_polled: Instant,
 }
 
@@ -176,7 +182,7 @@ impl DiskWaits {
     pub fn watch() -> Self {
         Self {
             at_start: page_cache::thread_disk_use(),
-            requests_at_start: REQUESTS.get(),
+            foreseen_at_start: FORESEEN_FAULTS.get(),
             last_polled: Instant::now(),
         }
     }
@@ -190,12 +196,15 @@ impl DiskWaits {
         page_cache::thread_disk_use() != self.at_start
     }
 
-    /// The number of page faults beyond one for each request of a [`Prefetcher`]. Each of them has
-    /// read a single page.
+    /// The number of page faults beyond those that the values of [`Prefetcher::fetch`] account for.
+    /// Short work counts as having none.
     #[must_use]
-    pub fn unforeseen_faults(&self) -> u64 {
+    pub fn unforeseen_faults(self) -> u64 {
+        if self.last_polled.elapsed() < WAIT_POLL_INTERVAL {
+            return 0;
+        }
         let faults = page_cache::thread_disk_use().faults - self.at_start.faults;
-        faults.saturating_sub(REQUESTS.get() - self.requests_at_start)
+        faults.saturating_sub(FORESEEN_FAULTS.get() - self.foreseen_at_start)
     }
 }
 

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// The number of page faults, each for a single page, after which a read stops using lookups.
-const MAX_UNFORESEEN_FAULTS: u64 = 16;
+const MAX_UNFORESEEN_FAULTS: u64 = 8;
 
 /// One read transaction of a shard, with the state that a read needs during it.
 #[derive(Clone, Copy)]
@@ -203,13 +203,11 @@ impl Access {
         let mut result = None;
         if let Some(pin) = self.store.open.pin(self.id).map_err(stop)? {
             let shard: &OpenShard = &pin;
-            let is_first = !std::mem::replace(&mut self.is_checked, true);
-            if is_first {
+            if !std::mem::replace(&mut self.is_checked, true) {
                 shard.check_for_scan(slot).map_err(stop)?;
             }
 
-            // Most reads end with their first transaction, and need not pay for counting.
-            let waits = (!is_first).then(DiskWaits::watch);
+            let waits = DiskWaits::watch();
 
             let id = self.id;
             let pending = self.pending();
@@ -231,7 +229,7 @@ impl Access {
                 read.map_err(|error| ShardError::from(shard.env.wrap(error)))
             });
             result = Some(read.map_err(stop)?);
-            self.unforeseen_faults += waits.map_or(0, |waits| waits.unforeseen_faults());
+            self.unforeseen_faults += waits.unforeseen_faults();
         }
 
         self.check_losses().map(|()| result)

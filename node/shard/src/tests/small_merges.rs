@@ -53,12 +53,16 @@ struct Busy {
 }
 
 fn busy(shard: ShardId, at: Step, rows: u64) -> Busy {
+    busy_with(config(), shard, at, rows)
+}
+
+fn busy_with(config: Config, shard: ShardId, at: Step, rows: u64) -> Busy {
     let dir = scratch();
     let journal = Arc::new(Mutex::new(Journal::default()));
     let most = Arc::new(AtomicUsize::new(0));
     let left = Arc::new(AtomicUsize::new(0));
     let seen = (Arc::clone(&journal), Arc::clone(&most), Arc::clone(&left));
-    let (store, visitor) = Visitor::open(config(), dir.path(), move |store, step| {
+    let (store, visitor) = Visitor::open(config, dir.path(), move |store, step| {
         let (journal, most, left) = &seen;
         let last = left.load(Ordering::Relaxed);
         if step != at || last == 0 {
@@ -118,6 +122,15 @@ fn small_runs_are_merged_while_large_ones_are() {
 #[ignore = "slow"]
 fn small_runs_are_merged_while_large_ones_are_deleted_that_were_merged() {
     assert_merges_go_first(Step::Deleted);
+}
+
+#[test]
+fn tiny_runs_are_merged_while_small_ones_are() {
+    // Runs of more than 16 KiB are small, and no longer tiny.
+    let config = Config { merge_limit_bytes: 4 << 20, ..config() };
+    let busy = busy_with(config, SHARD, Step::Committed, ROWS);
+    settle(&busy.store, SHARD).unwrap();
+    busy.assert_kept_up(SHARD);
 }
 
 #[test]
