@@ -473,9 +473,13 @@ impl SharedWriterState {
             .map(|points| points.pushes.len());
         let points = (lost + waiting.sum::<usize>()) as u64;
         drop(shard_queues);
-        if points == 0 {
-            return;
+        if points > 0 {
+            self.count_given_up(points);
         }
+    }
+
+    /// Counts points that have no outcome because a runtime has stopped.
+    fn count_given_up(&self, points: u64) {
         self.core.note_loss();
         let stats = self.counters.snapshot();
         let name = "quorate_client_writer_given_up_points_total";

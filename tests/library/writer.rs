@@ -24,7 +24,10 @@ use quorate_tests::harness::{
     load::{EPOCH, sample, write},
     observe::{TIME_LIMIT, create_database, exports, wait_drained, wait_healthy, wait_until},
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    runtime::{Handle, Runtime},
+    time::{Instant, sleep, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
 /// Records the outcome of a push in the ledger.
@@ -524,30 +527,42 @@ fn a_write_is_tried_for_as_long_as_it_is_given_and_stays_the_earlier_one() {
 
 #[test]
 fn what_a_stopped_runtime_gives_up_is_counted() {
-    real(async {
-        let mut cluster = Cluster::real(1).await;
-        let client = cluster.client().await;
-        create_database(&client, "db", 1).await;
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let seeds = cluster.seeds();
-        let credentials = cluster.client_credentials("other");
-        let connect = Client::builder().seeds(seeds).credentials(credentials).connect();
-        let other = runtime.spawn(connect).await.unwrap().unwrap();
-        cluster.stop(NodeId(1)).await;
-        let pushes = runtime.spawn(async move {
-            let writer = other.writer("db", WriterConfig::default());
-            let mut pushed = Vec::new();
-            for n in 0..100 {
-                pushed.push(writer.push(&sample(1, n)).await.unwrap());
+    // A writer in the stopped runtime loses its tasks. A writer in another runtime keeps them, and
+    // they find the client closed.
+    for shares_runtime in [true, false] {
+        real(async {
+            let mut cluster = Cluster::real(1).await;
+            let client = cluster.client().await;
+            create_database(&client, "db", 1).await;
+            let runtime = Runtime::new().unwrap();
+            let seeds = cluster.seeds();
+            let credentials = cluster.client_credentials("other");
+            let connect = Client::builder().seeds(seeds).credentials(credentials).connect();
+            let other = runtime.spawn(connect).await.unwrap().unwrap();
+            cluster.stop(NodeId(1)).await;
+
+            let home = if shares_runtime { runtime.handle().clone() } else { Handle::current() };
+            let pushes = home.spawn(async move {
+                let writer = other.writer("db", WriterConfig::default());
+                let mut pushed = Vec::new();
+                for n in 0..100 {
+                    pushed.push(writer.push(&sample(1, n)).await.unwrap());
+                }
+                (writer, pushed)
+            });
+            let (writer, pushed) = pushes.await.unwrap();
+            runtime.shutdown_background();
+
+            for pending in pushed {
+                assert_eq!(pending.await.unwrap_err().code, Code::ShuttingDown);
             }
-            (writer, pushed)
+            wait_until("all counted", async || {
+                let stats = writer.stats();
+                stats.given_up + stats.failed == 100
+            })
+            .await;
+            assert_eq!(writer.stats().given_up, 100, "shares the runtime: {shares_runtime}");
+            cluster.finish().await;
         });
-        let (writer, pushed) = pushes.await.unwrap();
-        runtime.shutdown_background();
-        for pending in pushed {
-            assert_eq!(pending.await.unwrap_err().code, Code::ShuttingDown);
-        }
-        wait_until("all counted", async || writer.stats().given_up == 100).await;
-        cluster.finish().await;
-    });
+    }
 }

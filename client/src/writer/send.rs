@@ -265,7 +265,16 @@ pub(super) fn fail(shared: &SharedWriterState, failed: Vec<(PendingPush, PushErr
         state.last_failure = Some(last.clone());
         state.closed_with_client
     };
-    WriterCounters::add(&shared.counters.failed, "quorate_client_writer_failed_points_total", lost);
+
+    // A stopping runtime closes the client, and one of its threads may poll this task once more
+    // before the task is dropped. The points count the same whichever happens first.
+    if shared.core.has_lost_runtime() && last.code.class() != Class::Never {
+        shared.count_given_up(lost);
+    } else {
+        let name = "quorate_client_writer_failed_points_total";
+        WriterCounters::add(&shared.counters.failed, name, lost);
+    }
+
     for (push, error) in failed {
         let is_unobserved = push.done.send(Err(error)).is_err();
         if is_unobserved || is_closed {
