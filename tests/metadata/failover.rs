@@ -278,10 +278,10 @@ fn without_any_voter_only_points_of_new_groups_and_fields_fail() {
     });
 }
 
-/// Repeats the simulated test above on real processes. It checks the order of events, not their
-/// times.
+/// Only the simulated tests above show that writes do not wait for the election. On real processes,
+/// any write may take longer than an election, because elections run on timers.
 #[test]
-fn a_leader_killed_under_load_is_waited_for_by_new_groups_alone() {
+fn a_leader_killed_under_load_fails_no_write() {
     real(async {
         let binary = env!("CARGO_BIN_EXE_quorate-under-test");
         let mut cluster = Processes::start(binary, 3).await;
@@ -309,7 +309,6 @@ fn a_leader_killed_under_load_is_waited_for_by_new_groups_alone() {
         for writer in &writers {
             writer.acked(20).await;
         }
-        assert!(!new_group.is_finished(), "forty writes took longer than an election");
         new_group.await.unwrap().unwrap();
 
         cluster.restart(old).await;

@@ -8,7 +8,7 @@ use std::{
     process::{Command, Output},
 };
 
-use quorate_client::WriteOptions;
+use quorate_client::{ClientConfig, WriteOptions};
 use quorate_node::shard::Config;
 use quorate_protocol::{
     consistency::Level,
@@ -210,9 +210,13 @@ fn a_node_with_unreadable_pages_in_a_shard_starts_without_that_shard() {
     real(async {
         let binary = env!("CARGO_BIN_EXE_quorate-under-test");
         let mut cluster = Processes::start_with(binary, 3, "[shard]\nfold_age_ms = 10\n").await;
-        let client = cluster.client().await;
+
+        // On a busy machine, three processes can take longer for a commit than a client waits by
+        // default.
+        let config = ClientConfig { meta_timeout: TIME_LIMIT, ..ClientConfig::default() };
+        let client = cluster.client_with(config).await;
         let ledger = Ledger::new();
-        let options = WriteOptions::at(Level::All);
+        let options = WriteOptions { timeout: TIME_LIMIT, ..WriteOptions::at(Level::All) };
         create_database(&client, "db", 3).await;
         for n in 0..20 {
             write(&client, "db", &[large(n, 8 << 10)], &options, &ledger).await.unwrap();
@@ -235,8 +239,13 @@ fn a_node_with_unreadable_pages_in_a_shard_starts_without_that_shard() {
 
         cluster.respawn(THREE);
         cluster.wait_ready(THREE).await;
-        assert!(cluster.log(THREE).contains("cannot be read at byte"), "{}", cluster.log(THREE));
-        let options = WriteOptions::at(Level::Quorum);
+        // A thread of its own writes the log, which may therefore lag behind the node's readiness.
+        wait_for("the log names the damage", TIME_LIMIT, async || {
+            let log = cluster.log(THREE);
+            if log.contains("cannot be read at byte") { Ok(()) } else { Err(log) }
+        })
+        .await;
+        let options = WriteOptions { timeout: TIME_LIMIT, ..WriteOptions::at(Level::Quorum) };
         write(&client, "db", &[large(99, 100)], &options, &ledger).await.unwrap();
         assert!(client.settle(TIME_LIMIT).await);
         let others = [NodeId(1), NodeId(2)];
