@@ -16,6 +16,7 @@ pub(crate) mod large_groups;
 pub(crate) mod lifecycle;
 pub(crate) mod moves;
 pub(crate) mod notices;
+mod repairable_hints;
 pub(crate) mod schemas;
 pub(crate) mod space_trend;
 pub(crate) mod strays;
@@ -205,33 +206,11 @@ fn log_expiry(given_up: Expiry) {
     }
 }
 
-/// Whether a repair could replace a hint: `target` owns its shard, and another owner that can have
-/// its points is intact and up.
+/// Whether a repair could replace a hint, given the present state of its shard's owners.
 fn is_repairable(cx: &NodeContext, target: NodeId, hint: &HintRecord) -> bool {
-    let snapshot = cx.routing.current();
-    let Some(place) = snapshot.shard(hint.shard) else { return false };
-    let is_source = |owner: &NodeId| {
-        *owner != target
-            && !snapshot.map.is_lacking(hint.shard, *owner)
-            && cx.is_up(*owner)
-            && cx.condition_of(*owner) < PeerCondition::Withdrawn
-    };
-    if !place.owners.contains(&target) || !place.owners.iter().any(is_source) {
-        return false;
-    }
-
-    // An owner with a new disk counts as intact once it has been refilled, even from the target,
-    // which lacks the hint. So the hint may be the only copy if all other owners may have changed
-    // since it was written. With several other owners, that takes several losses and the target's
-    // return, so it is not assumed while the target is down, when moves are the likely changes.
-    let others = place.owners.len() - 1;
-    if others > 1 && !cx.is_up(target) {
-        return true;
-    }
-    let epochs_since =
-        |batch: EncodedBatch| place.epoch.0.saturating_sub(batch.header().part.epoch.0);
-    let changes = EncodedBatch::parse(hint.bytes.clone()).map_or(0, epochs_since);
-    (changes as usize) < others
+    let is_up = |node| cx.is_up(node);
+    let is_storing = |node| cx.condition_of(node) < PeerCondition::Withdrawn;
+    repairable_hints::is_repairable(&cx.routing.current(), target, hint, is_up, is_storing)
 }
 
 /// The first and last point time of a hint.

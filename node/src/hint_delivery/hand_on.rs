@@ -221,31 +221,15 @@ impl HintHandover {
         };
         let written = match self.ask(holder, &request, record.bytes.clone()).await {
             Some(Ok(written)) => written,
-            // The hint breaks a rule that an earlier release did not check, so no owner will ever
-            // accept it.
-            Some(Err(RequestError::Failure(failure)))
-                if matches!(failure.code, Code::Corrupt | Code::TypeConflict) =>
-            {
-                return OfferOutcome::Ended(quarantined(failure.code));
-            }
+            Some(Err(RequestError::Failure(failure))) => return outcome_of_failure(failure.code),
             Some(Err(_)) | None => return OfferOutcome::NotTaken,
         };
 
         let Some(hint) = written.hints.first() else { return OfferOutcome::NotTaken };
-        match hint.answer.error {
-            None => OfferOutcome::Ended(Terminal::Discarded(DiscardReason::Retargeted)),
-            Some(Code::ShardGone) => {
-                OfferOutcome::Ended(Terminal::Discarded(DiscardReason::ShardGone))
-            }
-            // No owner will ever accept the hint, so it is kept for an operator.
-            Some(code @ Code::OutOfGroup) => OfferOutcome::Ended(quarantined(code)),
-            Some(Code::QueueFull | Code::DiskFull) => {
-                self.full_queues.locked().insert(queue);
-                OfferOutcome::NoSpace
-            }
-            Some(Code::TooLarge) => OfferOutcome::NoSpace,
-            Some(_) => OfferOutcome::NotTaken,
+        if matches!(hint.answer.error, Some(Code::QueueFull | Code::DiskFull)) {
+            self.full_queues.locked().insert(queue);
         }
+        outcome_of_answer(hint.answer.error)
     }
 
     /// Asks an owner to store the points of a hint, and then to set a repair mark for the target.
@@ -290,6 +274,28 @@ impl HintHandover {
     }
 }
 
+/// The outcome of an offer whose whole request has failed.
+const fn outcome_of_failure(code: Code) -> OfferOutcome {
+    match code {
+        // The hint breaks a rule that an earlier release did not check, so no owner will ever
+        // accept it.
+        Code::Corrupt | Code::TypeConflict => OfferOutcome::Ended(quarantined(code)),
+        _ => OfferOutcome::NotTaken,
+    }
+}
+
+/// The outcome of an offer that the holder has answered.
+const fn outcome_of_answer(error: Option<Code>) -> OfferOutcome {
+    match error {
+        None => OfferOutcome::Ended(Terminal::Discarded(DiscardReason::Retargeted)),
+        Some(Code::ShardGone) => OfferOutcome::Ended(Terminal::Discarded(DiscardReason::ShardGone)),
+        // No owner will ever accept the hint, so it is kept for an operator.
+        Some(code @ Code::OutOfGroup) => OfferOutcome::Ended(quarantined(code)),
+        Some(Code::QueueFull | Code::DiskFull | Code::TooLarge) => OfferOutcome::NoSpace,
+        Some(_) => OfferOutcome::NotTaken,
+    }
+}
+
 const fn quarantined(code: Code) -> Terminal {
     Terminal::Quarantined(QuarantineReason::Refused(code.number()))
 }
@@ -303,4 +309,27 @@ fn holders(cx: &NodeContext, target: NodeId, record: &HintRecord) -> Vec<Arc<Con
     nodes.retain(|node| *node != target && *node != cx.node);
     nodes.sort_by_cached_key(|node| (cx.is_sick(*node), !owners.contains(node), *node));
     nodes.into_iter().filter_map(|node| cx.pool.peer(node)?.connection()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_dropped(outcome: OfferOutcome) -> bool {
+        match outcome {
+            OfferOutcome::Ended(end) => !matches!(end, Terminal::Quarantined(_)),
+            OfferOutcome::NoSpace | OfferOutcome::NotTaken => false,
+        }
+    }
+
+    #[test]
+    fn a_leaving_node_drops_a_hint_only_if_a_holder_has_it_or_its_shard_is_gone() {
+        assert!(is_dropped(outcome_of_answer(None)));
+
+        for code in Code::ALL.iter().copied().chain([Code::Unknown(999)]) {
+            let is_gone = code == Code::ShardGone;
+            assert_eq!(is_dropped(outcome_of_answer(Some(code))), is_gone, "{code:?}");
+            assert!(!is_dropped(outcome_of_failure(code)), "{code:?}");
+        }
+    }
 }

@@ -10,11 +10,15 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::{
     batch::EncodedBatch,
-    code::{Class, Code},
+    code::Code,
     id::{NodeId, ShardId},
 };
 
-use super::{HintDeliveries, send::finish, strays};
+use super::{
+    HintDeliveries,
+    send::{end_of_refused, finish},
+    strays,
+};
 use crate::{
     handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
     routing::RoutingSnapshot,
@@ -128,20 +132,15 @@ async fn retarget(
         tracing::warn!(%shard, %owner, %error, "cannot pass a hint to the shard's new replica");
     };
 
-    if owners.contains(&deliveries.cx.node) {
-        match deliveries.replicas.take_hint(batch.clone()).await.map_err(|failure| failure.code) {
-            Ok(_) => {}
-            Err(Code::ShardGone) => return Some(Terminal::Discarded(DiscardReason::ShardGone)),
-            // Live writes go first, and the delivery retries later.
-            Err(Code::Busy) => return None,
-            Err(code) if code.class() == Class::Never => {
-                return Some(Terminal::Quarantined(QuarantineReason::Refused(code.number())));
-            }
-            Err(code) => {
-                failed(deliveries.cx.node, &code);
-                return None;
-            }
+    if owners.contains(&deliveries.cx.node)
+        && let Err(refusal) = deliveries.replicas.take_hint(batch.clone()).await
+    {
+        let end = end_of_refused(refusal.code);
+        // `Busy` is no fault: live writes go first, and the delivery retries later.
+        if end.is_none() && refusal.code != Code::Busy {
+            failed(deliveries.cx.node, &refusal.code);
         }
+        return end;
     }
 
     // The hint moves between queues, which the answer to a truncation may be reading just now. The

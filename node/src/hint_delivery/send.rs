@@ -109,17 +109,27 @@ pub(super) async fn send(
 }
 
 fn verdict(answer: Answer) -> HintVerdict {
+    let Some(code) = answer.error else { return HintVerdict::Ended(Terminal::Delivered) };
+    if let Some(end) = end_of_refused(code) {
+        return HintVerdict::Ended(end);
+    }
+
     let after = Duration::from_millis(answer.retry_after_ms.into());
-    match answer.error {
-        None => HintVerdict::Ended(Terminal::Delivered),
-        Some(Code::ShardGone) => HintVerdict::Ended(Terminal::Discarded(DiscardReason::ShardGone)),
-        // The target is no longer an owner, or not yet. The two maps will agree soon.
-        Some(Code::NotOwner) => HintVerdict::Retry { after, busy: false },
-        Some(code) if code.class() == Class::Never => {
-            HintVerdict::Ended(Terminal::Quarantined(QuarantineReason::Refused(code.number())))
+    match code {
+        Code::DiskFull | Code::ShuttingDown => HintVerdict::Stop,
+        _ => HintVerdict::Retry { after, busy: code == Code::Busy },
+    }
+}
+
+/// The outcome of a hint that an owner has refused with this code, or `None` if the hint stays
+/// pending. `NotOwner` is no outcome, because the two nodes' maps will agree soon.
+pub(super) fn end_of_refused(code: Code) -> Option<Terminal> {
+    match code {
+        Code::ShardGone => Some(Terminal::Discarded(DiscardReason::ShardGone)),
+        _ if code.class() == Class::Never => {
+            Some(Terminal::Quarantined(QuarantineReason::Refused(code.number())))
         }
-        Some(Code::DiskFull | Code::ShuttingDown) => HintVerdict::Stop,
-        Some(code) => HintVerdict::Retry { after, busy: code == Code::Busy },
+        _ => None,
     }
 }
 
@@ -164,4 +174,31 @@ fn join(records: &[HintRecord]) -> Bytes {
         joined.extend_from_slice(&record.bytes);
     }
     joined.freeze()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn end(error: Option<Code>) -> Option<Terminal> {
+        match verdict(Answer { error, sequence: Sequence(0), retry_after_ms: 0 }) {
+            HintVerdict::Ended(end) => Some(end),
+            HintVerdict::Retry { .. } | HintVerdict::Stop => None,
+        }
+    }
+
+    #[test]
+    fn a_hint_is_dropped_only_if_its_target_has_stored_it_or_its_shard_is_gone() {
+        assert_eq!(end(None), Some(Terminal::Delivered));
+
+        for code in Code::ALL.iter().copied().chain([Code::Unknown(999)]) {
+            let quarantined = Terminal::Quarantined(QuarantineReason::Refused(code.number()));
+            let expected = match (code, code.class()) {
+                (Code::ShardGone, _) => Some(Terminal::Discarded(DiscardReason::ShardGone)),
+                (_, Class::Never) => Some(quarantined),
+                (_, Class::Retry | Class::RetryElsewhere | Class::RefreshMeta) => None,
+            };
+            assert_eq!(end(Some(code)), expected, "{code:?}");
+        }
+    }
 }

@@ -397,4 +397,12 @@ mod tests {
         assert!(may_drop_mark(&[behind, Some(Code::ShardGone)]));
         assert!(!may_drop_mark(&[]));
     }
+
+    #[test]
+    fn a_refused_mark_is_dropped_only_if_its_shard_is_gone_or_has_other_owners() {
+        for code in Code::ALL.iter().copied().chain([Code::Unknown(999)]) {
+            let is_needless = matches!(code, Code::ShardGone | Code::NotOwner);
+            assert_eq!(may_drop_mark(&[Some(code)]), is_needless, "{code:?}");
+        }
+    }
 }

@@ -134,12 +134,7 @@ impl RepairService {
         } else {
             Err((Code::Unavailable, "it is down; start it".to_owned()))
         };
-        match found {
-            // The number is that of the problems found.
-            Ok(0) => Ok(()),
-            Ok(_) | Err((Code::Io | Code::Poisoned, _)) => Err(CopyNotIntact::Damaged(name)),
-            Err((_, why)) => Err(CopyNotIntact::Unread(name, why)),
-        }
+        check_verification(name, found)
     }
 
     /// Asks an owner to verify its copy, and checks that no repair of earlier damage is still under
@@ -221,5 +216,38 @@ impl RepairService {
             seen
         };
         self.verifications.current().entry(key).or_insert_with(begin).clone()
+    }
+}
+
+/// Interprets the answer of the owner `name` to a verification, which is the number of problems
+/// that it has found, or a failure.
+fn check_verification(
+    name: String,
+    found: Result<u64, (Code, String)>,
+) -> Result<(), CopyNotIntact> {
+    match found {
+        Ok(0) => Ok(()),
+        Ok(_) | Err((Code::Io | Code::Poisoned, _)) => Err(CopyNotIntact::Damaged(name)),
+        Err((_, why)) => Err(CopyNotIntact::Unread(name, why)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_verification_without_problems_lets_another_copy_go() {
+        let check = |found| check_verification("n1".to_owned(), found);
+        assert!(check(Ok(0)).is_ok());
+        assert!(matches!(check(Ok(1)), Err(CopyNotIntact::Damaged(_))));
+
+        for code in Code::ALL.iter().copied().chain([Code::Unknown(999)]) {
+            let is_damaged = match check(Err((code, String::new()))) {
+                Ok(()) => panic!("{code:?} counts as a verification"),
+                Err(why) => matches!(why, CopyNotIntact::Damaged(_)),
+            };
+            assert_eq!(is_damaged, matches!(code, Code::Io | Code::Poisoned), "{code:?}");
+        }
     }
 }
