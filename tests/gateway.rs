@@ -54,6 +54,7 @@ mod refused;
 mod remote;
 mod remote_read;
 mod revoked_admins;
+mod rights;
 mod senders;
 mod stored_text;
 mod strangers;

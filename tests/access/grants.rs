@@ -1,5 +1,7 @@
 //! Grants: what a client may do in which databases, on every node, whatever else it tries.
 
+mod attempts;
+
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -10,28 +12,29 @@ use quorate_client::{
 };
 use quorate_protocol::{
     batch::PartHeader,
-    change::{Change, NewField},
+    change::Change,
     code::Code,
     frame::Message,
     grant::{Access, GrantScope, OTHERS},
     id::{MetaIndex, NodeId, ShardId, Version},
     map::{ClusterMap, apply_updates},
     message::{
-        Aggregate, Bodies, Digest, Follow, FollowShard, Grants, Hints, Mark, MetaGet, Propose,
-        Request, Scan, Write,
+        Bodies, Follow, FollowShard, Grants, Hints, Mark, Measure, MetaGet, Propose, Request, Write,
     },
-    schema::FieldType,
 };
 use quorate_tests::harness::{
     cluster::Cluster,
     history::Ledger,
     limit::{real, simulated},
     load::{sample, write},
-    observe::{create_database, exports, wait_for},
+    observe::{create_database, exports, wait_for, wait_until},
     process::Processes,
+    ql::ql,
     raw::{self, Raw},
 };
 use tokio::time::{Instant, timeout};
+
+use self::attempts::Attempt;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 const ALL: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -64,68 +67,24 @@ impl Somebody {
         Self { raw: Raw::new(cluster.client_env(), made.unwrap()), map: admin.map() }
     }
 
-    /// Everything that touches a database, in `database`, at one node: what comes of each.
-    async fn tries(&self, node: NodeId, database: &str) -> Vec<(&'static str, Option<Code>)> {
+    /// Tries everything that touches a database at one node, and returns the result of each.
+    async fn tries(&self, node: NodeId, database: &str) -> Vec<(Attempt, Option<Code>)> {
+        self.tries_among(node, database, &[database]).await
+    }
+
+    /// As [`Self::tries`], but a request for several shards names those of `listed`, in this order.
+    async fn tries_among(
+        &self,
+        node: NodeId,
+        database: &str,
+        listed: &[&str],
+    ) -> Vec<(Attempt, Option<Code>)> {
         let connection = self.raw.connect(&self.map, node).await;
-        let map = &self.map;
-        let place = map.database_named(database).unwrap();
-        let policy = place.policy_named(None).unwrap();
-        let shard = shard(map, database);
-        let meta_index = map.index;
-
-        let (write, batch) = raw::encode(map, database, &[sample(0, 1)], Version(1 << 60));
-        let hint = Write { store: false, hint_for: vec![other(node)], ..write.clone() };
-        let mark = Mark { shard, owner: node, from: 0, to: 1 };
-        let scan = Scan {
-            shard,
-            meta_index,
-            measurement: None,
-            tags: vec![],
-            fields: vec![],
-            from: i64::MIN,
-            to: i64::MAX,
-            after: None,
-            limit: 10,
-            rows: 10,
-        };
-        let aggregate = Aggregate {
-            shard,
-            meta_index,
-            measurement: None,
-            tags: vec![],
-            fields: vec![],
-            from: 0,
-            to: 1,
-            every: 1,
-            after: None,
-            limit: 10,
-        };
-        let up_to = Version(u64::MAX);
-        let digest = Digest { shard, meta_index, from: 0, to: 1, bucket: 0, up_to };
-
-        let field =
-            NewField { measurement: "m".into(), field: "f".into(), kind: FieldType::Boolean };
-        let fields = Change::RegisterFields { database: place.id, fields: vec![field] };
-        let groups = Change::CreateGroups { policy: policy.id, times: vec![0] };
-        let propose = Propose { deadline_ms: 5_000, forwarded: false, after: meta_index };
-        let forwarded = Propose { forwarded: true, ..propose };
-
-        // Who does not lead passes nothing on that was passed on to it.
-        let passed_on = ask(&connection, &forwarded, groups.encode().unwrap()).await;
-        let passed_on = passed_on.filter(|code| *code != Code::NoLeader);
-
-        vec![
-            ("write", ask(&connection, &write, batch.clone()).await),
-            ("hint", ask(&connection, &hint, batch).await),
-            ("mark", ask(&connection, &mark, Bytes::new()).await),
-            ("scan", ask(&connection, &scan, Bytes::new()).await),
-            ("aggregate", ask(&connection, &aggregate, Bytes::new()).await),
-            ("digest", ask(&connection, &digest, Bytes::new()).await),
-            ("groups", ask(&connection, &propose, groups.encode().unwrap()).await),
-            ("fields", ask(&connection, &propose, fields.encode().unwrap()).await),
-            ("forwarded", passed_on),
-            ("follow", follow(&connection, meta_index, &[shard]).await),
-        ]
+        let mut results = Vec::new();
+        for attempt in Attempt::all() {
+            results.push((attempt, attempt.make(&connection, &self.map, database, listed).await));
+        }
+        results
     }
 }
 
@@ -226,20 +185,19 @@ fn nothing_that_is_not_granted_is_done_on_any_node_whatever_the_certificate_says
         let boss = Somebody::new(&mut cluster, &admin, "app", &[Role::Admin]);
         let reader = Somebody::new(&mut cluster, &admin, "app", &[Role::Read]);
 
-        let reads = ["scan", "aggregate", "digest", "follow"];
         for node in ALL {
             for (what, refused) in app.tries(node, "theirs").await {
-                assert_eq!(refused, Some(Code::Unauthorised), "{what} at {node}");
+                assert_eq!(refused, Some(Code::Unauthorised), "{what:?} at {node}");
             }
             for who in [&app, &boss, &free] {
                 for (what, refused) in who.tries(node, "mine").await {
-                    assert_eq!(refused, None, "{what} at {node}");
+                    assert_eq!(refused, None, "{what:?} at {node}");
                 }
             }
             for who in [&half, &reader] {
                 for (what, refused) in who.tries(node, "mine").await {
-                    let expected = (!reads.contains(&what)).then_some(Code::Unauthorised);
-                    assert_eq!(refused, expected, "{what} at {node}");
+                    let expected = what.writes().then_some(Code::Unauthorised);
+                    assert_eq!(refused, expected, "{what:?} at {node}");
                 }
             }
 
@@ -261,10 +219,12 @@ fn nothing_that_is_not_granted_is_done_on_any_node_whatever_the_certificate_says
                 "hints at {node}"
             );
 
-            // One that is not granted is enough.
-            let both = [shard(&app.map, "mine"), shard(&app.map, "theirs")];
-            let refused = follow(&connection, app.map.index, &both).await;
-            assert_eq!(refused, Some(Code::Unauthorised), "follow both at {node}");
+            // One shard that is not granted is enough, wherever it stands in a request.
+            for listed in [["mine", "theirs"], ["theirs", "mine"]] {
+                for (what, refused) in app.tries_among(node, "theirs", &listed).await {
+                    assert_eq!(refused, Some(Code::Unauthorised), "{what:?} {listed:?} at {node}");
+                }
+            }
 
             // A batch says itself where it belongs: in its head and in the request.
             let (mine, _) = raw::encode(&app.map, "mine", &[sample(0, 1)], Version(1 << 60));
@@ -279,6 +239,40 @@ fn nothing_that_is_not_granted_is_done_on_any_node_whatever_the_certificate_says
 
         let after = exports(&admin, "theirs", &ALL).await;
         assert_eq!(after, before, "something was written");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn neither_a_map_nor_a_refusal_describes_a_database_that_is_not_granted() {
+    simulated(async {
+        let (mut cluster, admin, _ledger) = two_databases(305).await;
+        // The policies of a database get their own lists of fields once there are several.
+        for name in ["mine", "theirs"] {
+            let create = format!("CREATE RETENTION POLICY p ON {name} DURATION INF REPLICATION 3");
+            ql(&admin, &create).await;
+        }
+        wait_until("the lists of fields", async || admin.map().schemas.len() == 4).await;
+        admin.change(grant("app", "mine", Access::ALL)).await.unwrap();
+        everywhere(&mut cluster, &admin).await;
+        let app = Somebody::new(&mut cluster, &admin, "app", &[Role::Read]);
+        let connection = app.raw.connect(&app.map, ALL[0]).await;
+
+        let mine = app.map.database_named("mine").unwrap().id;
+        let schemas = asked_for(&connection).await.schemas;
+        assert_eq!(schemas.iter().map(|schema| schema.database).collect::<Vec<_>>(), [mine; 2]);
+
+        let refusal_of = async |shard| {
+            let request = Measure { meta_index: app.map.index, shards: vec![shard] };
+            let deadline = Instant::now() + TIME_LIMIT;
+            connection.exchange(&request, Bytes::new(), deadline, 1 << 20).await.unwrap_err()
+        };
+        let refusal = refusal_of(shard(&app.map, "theirs")).await;
+        assert_eq!(refusal.code(), Code::Unauthorised);
+        assert!(!refusal.to_string().contains("theirs"), "{refusal}");
+
+        // The next shard may belong to any database by the time that it is read.
+        assert_eq!(refusal_of(ShardId(app.map.next.shard)).await.code(), Code::StaleMeta);
         cluster.finish().await;
     });
 }
@@ -412,7 +406,7 @@ fn grants_outlive_restarts_and_come_to_new_nodes() {
 
         for node in ALL {
             for (what, refused) in app.tries(node, "theirs").await {
-                assert_eq!(refused, Some(Code::Unauthorised), "{what} at {node}");
+                assert_eq!(refused, Some(Code::Unauthorised), "{what:?} at {node}");
             }
         }
 

@@ -10,15 +10,16 @@ use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
     definition::{Certificate, Edit},
-    id::{MetaIndex, NodeId},
+    id::{MetaIndex, NodeId, Version},
     message::{Join, Propose},
 };
 use quorate_tests::harness::{
     cluster::{Cluster, NAME, host},
     limit::{real, simulated},
-    observe::{TIME_LIMIT, leader},
+    load::{batch_of, sample},
+    observe::{TIME_LIMIT, create_database, leader, queues, total},
     process::Processes,
-    raw::Raw,
+    raw::{self, Raw},
 };
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep};
@@ -216,6 +217,59 @@ fn the_serial_of_a_ca_is_refused_and_the_first_one_shown_locks_its_holder_out() 
 
         assert_eq!(cluster.quorate(&words[..4]).await.code, Some(0));
         assert!(!is_accepted().await);
+    });
+}
+
+#[test]
+fn a_revocation_outlives_the_renewal_of_a_node_s_certificate_and_its_restart() {
+    const ONE: NodeId = NodeId(1);
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 6491).await;
+        let admin = cluster.client().await;
+        let app = cluster.application_credentials("app");
+        admin.admin().define(revocation(&app)).await.unwrap();
+        sleep(Duration::from_secs(5)).await;
+
+        cluster.node(ONE).set_credentials(cluster.node_credentials("n1")).unwrap();
+        let refusal = cluster.client_as(app.clone(), ClientConfig::default()).await.unwrap_err();
+        assert!(refusal.to_string().contains("revoked"), "{refusal}");
+
+        cluster.stop(ONE).await;
+        cluster.restart(ONE).await;
+        let refusal = cluster.client_as(app, ClientConfig::default()).await.unwrap_err();
+        assert!(refusal.to_string().contains("revoked"), "{refusal}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_node_delivers_no_hint_to_a_member_whose_certificate_is_revoked() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 6492).await;
+        let admin = cluster.client().await;
+        create_database(&admin, "db", 3).await;
+        admin.write("db", &batch_of(&[sample(0, 0)]), admin.options()).await.unwrap();
+        let (holder, target) = roles(&cluster, &admin).await;
+
+        let credentials = cluster.node_credentials(&format!("n{target}"));
+        cluster.node(target).set_credentials(credentials.clone()).unwrap();
+
+        // The connections that the holder has dialled still have the target's former certificate.
+        cluster.stop(holder).await;
+        cluster.restart(holder).await;
+        let nodes = cluster.ids();
+        cluster.wait_healthy(&admin, &nodes).await;
+        sleep(Duration::from_secs(5)).await;
+        admin.admin().define(revocation(&credentials)).await.unwrap();
+        sleep(Duration::from_secs(5)).await;
+
+        let map = admin.map();
+        let (request, batch) = raw::encode(&map, "db", &[sample(0, 1)], Version(1));
+        let writer = Raw::new(cluster.client_env(), cluster.client_credentials("writer"));
+        raw::hint_only_copy(&writer.connect(&map, holder).await, target, request, batch).await;
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!(total(&queues(&admin, &[holder]).await.unwrap()).pending, 1);
+        cluster.finish().await;
     });
 }
 

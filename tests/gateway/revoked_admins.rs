@@ -50,6 +50,42 @@ fn a_gateway_that_was_cut_off_makes_no_admin_for_a_revoked_token_or_a_demoted_us
 }
 
 #[test]
+fn a_gateway_that_was_cut_off_deletes_nothing_with_a_right_that_has_ended() {
+    let users = "CREATE USER boss WITH PASSWORD 'pw' WITH ALL PRIVILEGES";
+    let with_app =
+        format!("{users}; CREATE USER app WITH PASSWORD 'pw'; GRANT ALL ON metrics TO app");
+    for (before, login, lockout, refusal) in [
+        (&with_app[..], "&u=app&p=pw", "REVOKE WRITE ON metrics FROM app", 403),
+        (users, "&u=boss&p=pw", "SET PASSWORD FOR boss = 'new'", 401),
+        // The first password ends the access of local programs.
+        ("SHOW DATABASES", "", users, 401),
+    ] {
+        simulated(async {
+            let mut cluster = Cluster::simulated(1, 6442).await;
+            let client = cluster.client().await;
+            ql(&client, &format!("CREATE DATABASE metrics; {before}")).await;
+            let gate = cluster.client().await;
+            let here = "127.0.0.1:0".parse().unwrap();
+            let gateway = Gateway::start(gate, here, GatewayConfig::default()).await.unwrap();
+            let request = query("POST", "DELETE FROM m", login);
+            let delete = async || ask(gateway.addr(), &request).await.unwrap().status;
+            assert_eq!(delete().await, 200, "{lockout}");
+
+            cluster.net().partition(cluster.last_client_host(), host(cluster.ids()[0]));
+            ql(&client, lockout).await;
+            let heal = async {
+                sleep(Duration::from_secs(1)).await;
+                cluster.net().heal_all();
+            };
+            let (status, ()) = tokio::join!(delete(), heal);
+            assert_eq!(status, refusal, "{lockout}");
+            drop(gateway);
+            cluster.finish().await;
+        });
+    }
+}
+
+#[test]
 fn a_node_that_is_cut_off_from_the_others_does_not_keep_a_revocation_from_a_gateway() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 6441).await;

@@ -188,7 +188,8 @@ impl Show {
 
 #[cfg(test)]
 mod tests {
-    use crate::{Bound, parse};
+    use super::*;
+    use crate::{Bound, admin::UserAction, parse, parse_commands};
 
     #[test]
     fn every_source_and_target_is_named() {
@@ -226,6 +227,141 @@ mod tests {
                 found.iter().map(|need| format!("{:?} {}", need.role, need.database)).collect();
             assert_eq!(found.join(", "), needs, "{text}");
             assert_eq!((statement.changes(), statement.needs_post()), (changes, post), "{text}");
+        }
+    }
+
+    /// One command of each kind. All of them name the database `a`, or have it as their default.
+    const COMMANDS: &[&str] = &[
+        "SELECT v FROM m",
+        "SELECT v INTO n FROM m",
+        "EXPLAIN SELECT v FROM m",
+        "EXPLAIN ANALYZE SELECT v FROM m",
+        "SHOW SERIES",
+        "SHOW MEASUREMENTS ON a.*",
+        "SHOW DATABASES",
+        "SHOW RETENTION POLICIES",
+        "CREATE DATABASE a",
+        "DROP DATABASE a",
+        "CREATE RETENTION POLICY p ON a DURATION 1d REPLICATION 1",
+        "ALTER RETENTION POLICY p ON a DEFAULT",
+        "DROP RETENTION POLICY p ON a",
+        "DELETE FROM m",
+        "DROP SERIES FROM m",
+        "DROP MEASUREMENT m",
+        "CREATE CONTINUOUS QUERY q ON a BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1h) END",
+        "DROP CONTINUOUS QUERY q ON a",
+        "CREATE SUBSCRIPTION s ON a.p DESTINATIONS ALL 'http://localhost:9'",
+        "DROP SUBSCRIPTION s ON a.p",
+        "CREATE USER u WITH PASSWORD 'pw'",
+        "SET PASSWORD FOR u = 'pw'",
+        "GRANT READ ON a TO u",
+        "REVOKE READ ON a FROM u",
+        "DROP USER u",
+        "KILL QUERY 1",
+        "DROP SHARD 1",
+        "SHOW CONTINUOUS QUERIES",
+        "SHOW SUBSCRIPTIONS",
+        "SHOW USERS",
+        "SHOW GRANTS FOR u",
+        "SHOW QUERIES",
+        "SHOW SHARDS",
+        "SHOW SHARD GROUPS",
+        "SHOW STATS",
+        "SHOW DIAGNOSTICS",
+    ];
+
+    /// The rights that a kind of command needs.
+    #[derive(Debug, PartialEq)]
+    struct Rights {
+        roles: Vec<Role>,
+        changes: bool,
+        /// Whether a user with all rights in the database may run it without these roles.
+        is_for_managers: bool,
+    }
+
+    fn shows(roles: &[Role]) -> Rights {
+        Rights { roles: roles.to_vec(), changes: false, is_for_managers: false }
+    }
+
+    fn changes(roles: &[Role]) -> Rights {
+        Rights { changes: true, ..shows(roles) }
+    }
+
+    fn manages() -> Rights {
+        Rights { is_for_managers: true, ..changes(&[Role::Admin]) }
+    }
+
+    /// These matches have no wildcard, so a new kind of command does not compile without its case.
+    /// It also needs an example in [`COMMANDS`].
+    fn expected(command: &Command) -> Rights {
+        match command {
+            Command::Statement(statement) => expected_of_statement(statement),
+            Command::Admin(admin) => expected_of_admin(admin),
+            Command::Explain(_) | Command::PolicyMeasurements(_) => shows(&[Role::Read]),
+        }
+    }
+
+    fn expected_of_statement(statement: &Statement) -> Rights {
+        match statement {
+            Statement::Select(select) if select.into.is_some() => {
+                changes(&[Role::Read, Role::Write])
+            }
+            Statement::Select(_) | Statement::Show(_) => shows(&[Role::Read]),
+            Statement::ShowDatabases | Statement::ShowPolicies { .. } => shows(&[]),
+            Statement::Manage(manage) => match manage.action {
+                Action::CreateDatabase { .. } | Action::CreatePolicy(_) => changes(&[Role::Create]),
+                Action::DropDatabase | Action::AlterPolicy(_) => changes(&[Role::Admin]),
+                Action::DropPolicy(_) => manages(),
+            },
+            Statement::Delete(delete) => match delete.kind {
+                DeleteKind::Points | DeleteKind::Series => manages(),
+                DeleteKind::Measurement => changes(&[Role::Admin]),
+            },
+            Statement::ShowUsers | Statement::Unsupported(_) => {
+                panic!("{statement} must be parsed as a command about the cluster")
+            }
+        }
+    }
+
+    fn expected_of_admin(admin: &Admin) -> Rights {
+        match admin {
+            Admin::CreateQuery(_) | Admin::DropQuery { .. } => manages(),
+            Admin::CreateSubscription { .. }
+            | Admin::DropSubscription(_)
+            | Admin::User(
+                _,
+                UserAction::Create { .. }
+                | UserAction::SetPassword(_)
+                | UserAction::Grant(..)
+                | UserAction::Revoke(..)
+                | UserAction::Drop,
+            )
+            | Admin::KillQuery(_)
+            | Admin::DropShard(_) => changes(&[Role::Admin]),
+            Admin::Show(List::ContinuousQueries) => shows(&[]),
+            Admin::Show(
+                List::Subscriptions
+                | List::Users
+                | List::Grants(_)
+                | List::Queries
+                | List::Shards
+                | List::ShardGroups
+                | List::Stats(_)
+                | List::Diagnostics(_),
+            ) => shows(&[Role::Admin]),
+        }
+    }
+
+    #[test]
+    fn every_kind_of_command_needs_its_rights() {
+        for text in COMMANDS {
+            let command = parse_commands(text, &Bound::default()).unwrap().remove(0);
+            let found = Rights {
+                roles: command.needs(Some("a")).iter().map(|need| need.role).collect(),
+                changes: command.changes(),
+                is_for_managers: command.managed_database(Some("a")).is_some(),
+            };
+            assert_eq!(found, expected(&command), "{text}");
         }
     }
 }
