@@ -69,6 +69,7 @@ mod handoff {
     mod influxdb_queues;
     mod killed_holders;
     mod long_outage;
+    mod only_copies;
     mod quarantine;
     pub(crate) mod refused_hint;
     mod returning_node;
@@ -93,6 +94,7 @@ mod library {
     mod field_devices;
     mod first_use;
     mod first_write;
+    mod import_account;
     mod invitation_file;
     mod loader;
     mod log_crate;
@@ -164,6 +166,7 @@ mod moves {
     mod placement;
     mod remaining_copies;
     mod stale_readers;
+    mod surplus_copies;
 }
 
 /// Slow and silent nodes, and exhausted budgets.

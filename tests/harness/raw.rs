@@ -15,10 +15,10 @@ use quorate_client::{
 use quorate_protocol::{
     batch::{Batch, PartHeader, Selection, encode_part},
     change::{Change, Outcome},
-    code::Close,
+    code::{Close, Code},
     id::{BatchId, MetaIndex, NodeId, PolicyId, Version},
     map::{ClusterMap, apply_updates},
-    message::{MetaGet, Propose, Write, Written},
+    message::{Deliver, HintItem, MetaGet, Propose, Write, Written},
     point::Point,
 };
 use tokio::time::Instant;
@@ -190,6 +190,16 @@ pub fn encode_as(
 pub async fn send(connection: &Arc<Connection>, request: &Write, batch: &Bytes) -> Written {
     let deadline = Instant::now() + TIME_LIMIT;
     connection.request(request, batch.clone(), deadline).await.unwrap().0
+}
+
+/// Delivers the batch of a write as a hint, and returns the code of its refusal. The connection
+/// must be a node's.
+pub async fn deliver(connection: &Arc<Connection>, write: &Write, batch: Bytes) -> Option<Code> {
+    let items = vec![HintItem { shard: write.shard, length: u32::try_from(batch.len()).unwrap() }];
+    let request = Deliver { meta_index: write.meta_index, deadline_ms: 5_000, items };
+    let (delivered, _) =
+        connection.request(&request, batch, Instant::now() + TIME_LIMIT).await.unwrap();
+    delivered.answers[0].error
 }
 
 /// Removes a member for good; the connection must be a node's.

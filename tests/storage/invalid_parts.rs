@@ -21,7 +21,7 @@ use quorate_tests::harness::{
     limit::simulated,
     load::{EPOCH, sample, write},
     observe::{create_database, exports, queues, total},
-    raw::{Raw, encode, encode_as, send},
+    raw::{Raw, deliver, encode, encode_as, send},
 };
 use tokio::time::Instant;
 
@@ -152,6 +152,41 @@ fn what_no_fold_can_take_is_kept_by_nobody() {
         let exports = exports(&client, "db", &cluster.ids()).await;
         let all: String = exports.into_iter().map(|(_, text)| text).collect();
         ledger.check(&[(NodeId(1), all)]).assert_whole();
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn an_owner_stores_only_the_times_of_its_group_and_the_parts_of_its_policy() {
+    const ONE: NodeId = NodeId(1);
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 382).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let options = WriteOptions::default();
+        write(&client, "db", &[point("usage", 1.0)], &options, &Ledger::new()).await.unwrap();
+
+        // In this map the group is longer at both ends.
+        let mut map = ClusterMap::clone(&client.map());
+        let policy = Arc::make_mut(&mut Arc::make_mut(&mut map.databases[0]).policies[0]);
+        policy.groups.retain(|group| (group.start..group.end).contains(&EPOCH));
+        let group = Arc::make_mut(&mut policy.groups[0]);
+        let times = group.start..group.end;
+        group.start -= 1;
+        group.end += 1;
+
+        let holder = Raw::new(cluster.client_env(), cluster.node_credentials("n1"));
+        let connection = holder.connect(&map, ONE).await;
+        for time in [times.start - 1, times.start, times.end - 1, times.end] {
+            let point = Point::builder("cpu").field("usage", 1.0).at(time).unwrap();
+            let (request, part) = encode(&map, "db", &[point], VERSION);
+            let expected = (!times.contains(&time)).then_some(Code::OutOfGroup);
+            assert_eq!(deliver(&connection, &request, part).await, expected, "{time}");
+        }
+
+        let points = [point("usage", 2.0)];
+        let (request, part) = encode_as(&map, "db", &points, VERSION, |head| head.policy.0 += 1);
+        assert_eq!(deliver(&connection, &request, part).await, Some(Code::Corrupt));
         cluster.finish().await;
     });
 }

@@ -4,19 +4,22 @@ use std::time::Duration;
 
 use quorate_client::{WriteOptions, receipt::CopyState};
 use quorate_node::journal::Durability;
-use quorate_protocol::{consistency::Level, id::NodeId};
+use quorate_protocol::{
+    consistency::Level,
+    id::{NodeId, Version},
+};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     disk::Keep,
     history::Ledger,
     limit::simulated,
     load::{sample, write},
-    observe::{create_database, export, exports, statuses, wait_drained, wait_healthy},
+    observe::{create_database, export, statuses},
+    raw::{self, Raw},
 };
 use tokio::time::sleep;
 
 const ONE: NodeId = NodeId(1);
-const THREE: NodeId = NodeId(3);
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Nodes of which those from `first` on sync at intervals; nothing is folded by itself.
@@ -70,7 +73,7 @@ fn a_power_cut_takes_only_what_was_answered_within_the_interval() {
 }
 
 #[test]
-fn each_copy_says_what_its_owner_does_and_delivered_hints_are_synced_everywhere() {
+fn each_copy_says_what_its_owner_does() {
     simulated(async {
         let mut cluster = Cluster::simulated_with(plan(3, 2), 402).await;
         let client = cluster.client().await;
@@ -88,26 +91,33 @@ fn each_copy_says_what_its_owner_does_and_delivered_hints_are_synced_everywhere(
             let every = if node == ONE { 0 } else { 1000 };
             assert_eq!(status.sync_interval_ms, every, "node {node}");
         }
+        cluster.finish().await;
+    });
+}
 
-        sleep(SYNC_INTERVAL * 2).await;
-        cluster.stop(THREE).await;
-        cluster.wait_up(&client, &[ONE, NodeId(2)]).await;
+/// The node is the only owner, so that no repair can hide a loss.
+#[test]
+fn a_delivered_hint_is_synced_before_its_answer() {
+    simulated(async {
+        let mut cluster = Cluster::simulated_with(plan(1, 1), 403).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
         let options = WriteOptions::default();
-        for n in 1..20 {
-            write(&client, "db", &[sample(0, n)], &options, &ledger).await.unwrap();
-        }
-        assert!(client.settle(Duration::from_secs(10)).await);
+        write(&client, "db", &[sample(0, 0)], &options, &Ledger::new()).await.unwrap();
+        sleep(SYNC_INTERVAL * 2).await;
 
-        cluster.restart(THREE).await;
-        wait_healthy(&client, &cluster.ids()).await;
-        wait_drained(&client, &cluster.ids()).await;
+        let map = client.map();
+        let (request, batch) = raw::encode(&map, "db", &[sample(0, 1)], Version(1));
+        let holder = Raw::new(cluster.client_env(), cluster.node_credentials("n1"));
+        let answer = raw::deliver(&holder.connect(&map, ONE).await, &request, batch).await;
+        assert_eq!(answer, None);
 
-        // Nobody keeps them for it any more.
-        cluster.crash(THREE, Keep::Synced);
-        cluster.wait_up(&client, &[ONE, NodeId(2)]).await;
-        cluster.restart(THREE).await;
-        wait_healthy(&client, &cluster.ids()).await;
-        ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
+        // The holder drops its copy at this answer.
+        cluster.crash(ONE, Keep::Synced);
+        cluster.wait_up(&client, &[]).await;
+        cluster.restart(ONE).await;
+        cluster.wait_up(&client, &[ONE]).await;
+        assert_eq!(export(&client, "db", Some(ONE)).await.unwrap().lines().count(), 2);
         cluster.finish().await;
     });
 }

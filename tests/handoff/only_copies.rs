@@ -1,0 +1,145 @@
+//! A hint that is the only copy of its points stays until an owner has stored it.
+
+use std::time::Duration;
+
+use quorate_client::{Client, Level, WriteOptions};
+use quorate_protocol::{
+    change::Change,
+    id::{NodeId, Version},
+    message::Hints,
+};
+use quorate_tests::harness::{
+    cluster::{Cluster, Plan},
+    disk::JOURNAL,
+    history::Ledger,
+    limit::simulated,
+    load::{sample, write},
+    observe::{TIME_LIMIT, create_database, export, queues, total, wait_drained},
+    raw::{self, Raw},
+};
+use tokio::time::sleep;
+
+const OWNER: NodeId = NodeId(1);
+const TARGET: NodeId = NodeId(2);
+const HOLDER: NodeId = NodeId(3);
+
+/// Three nodes, of which `TARGET` is down. `HOLDER` has the only copy of a point whose shard
+/// belongs to the other two.
+async fn only_copy_on_holder(plan: Plan, seed: u64) -> (Cluster, Client) {
+    let mut cluster = Cluster::simulated_with(plan, seed).await;
+    let client = cluster.client().await;
+    create_database(&client, "db", 2).await;
+    let all = WriteOptions::at(Level::All);
+    write(&client, "db", &[sample(0, 0)], &all, &Ledger::new()).await.unwrap();
+    cluster.stop(TARGET).await;
+    sleep(Duration::from_secs(10)).await;
+
+    let map = client.map();
+    let mut parts =
+        (1..100).map(|writer| raw::encode(&map, "db", &[sample(writer, 1)], Version(1)));
+    let owners = |shard| &map.shard(shard).unwrap().shard.owners;
+    let (request, batch) = parts.find(|(write, _)| !owners(write.shard).contains(&HOLDER)).unwrap();
+    let writer = Raw::new(cluster.client_env(), cluster.client_credentials("writer"));
+    raw::hint_only_copy(&writer.connect(&map, HOLDER).await, TARGET, request, batch).await;
+    (cluster, client)
+}
+
+async fn pending_on_holder(client: &Client) -> u64 {
+    total(&queues(client, &[HOLDER]).await.unwrap()).pending
+}
+
+#[test]
+fn a_hint_waits_while_the_disk_of_its_only_owner_is_full() {
+    simulated(async {
+        // Each record needs a new segment.
+        let plan = Plan::of(2).configured(|_, config| {
+            config.journal.segment_bytes = 1;
+            config.journal.spare_segments = 0;
+        });
+        let mut cluster = Cluster::simulated_with(plan, 131).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let options = WriteOptions::default();
+        write(&client, "db", &[sample(0, 0)], &options, &Ledger::new()).await.unwrap();
+
+        // This point is of the same series, and so of the same shard.
+        let map = client.map();
+        let (request, batch) = raw::encode(&map, "db", &[sample(0, 8)], Version(1));
+        let owner = map.shard(request.shard).unwrap().shard.owners[0];
+        let holder = cluster.ids().into_iter().find(|node| *node != owner).unwrap();
+
+        cluster.disk(owner).only(JOURNAL);
+        cluster.disk(owner).set_room(Some(0));
+        let writer = Raw::new(cluster.client_env(), cluster.client_credentials("writer"));
+        raw::hint_only_copy(&writer.connect(&map, holder).await, owner, request, batch).await;
+        sleep(Duration::from_secs(10)).await;
+        assert!(cluster.disk(owner).injected().full > 0);
+
+        cluster.disk(owner).set_room(None);
+        wait_drained(&client, &cluster.ids()).await;
+        assert_eq!(export(&client, "db", Some(owner)).await.unwrap().lines().count(), 2);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_hint_that_is_handed_on_still_counts_as_an_only_copy() {
+    simulated(async {
+        let (cluster, client) = only_copy_on_holder(Plan::of(3), 132).await;
+        let handed = client.admin().transfer_hints(HOLDER, TIME_LIMIT).await.unwrap();
+        assert_eq!((handed.moved, handed.pending), (1, 0));
+
+        let request = Hints { target: TARGET, quarantined: false, content: false, limit: 1 };
+        let mut hints = client.admin().hints(OWNER, request, TIME_LIMIT).await.unwrap();
+        let (hint, _) = hints.next().await.unwrap().unwrap();
+        assert!(hint.any, "{hint:?}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_hint_is_not_handed_to_an_owner_that_can_neither_queue_nor_store_it() {
+    simulated(async {
+        let plan = Plan::of(3).configured(|node, config| {
+            if node == OWNER {
+                config.handoff.max_bytes = 1;
+                config.journal.segment_bytes = 1;
+                config.journal.spare_segments = 0;
+            }
+        });
+        let (mut cluster, client) = only_copy_on_holder(plan, 133).await;
+
+        // The owner can still store a repair mark, because the restart opens that file again.
+        cluster.stop(OWNER).await;
+        cluster.disk(OWNER).only(JOURNAL);
+        cluster.restart(OWNER).await;
+        sleep(Duration::from_secs(10)).await;
+        cluster.disk(OWNER).set_room(Some(0));
+        let handed = client.admin().transfer_hints(HOLDER, Duration::from_secs(2)).await.unwrap();
+        assert!(cluster.disk(OWNER).injected().full > 0);
+        assert_eq!((handed.moved, pending_on_holder(&client).await), (0, 1));
+
+        cluster.disk(OWNER).set_room(None);
+        assert_eq!(client.admin().transfer_hints(HOLDER, TIME_LIMIT).await.unwrap().pending, 0);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_hint_for_a_removed_node_stays_until_it_is_queued_for_the_other_owner() {
+    simulated(async {
+        let (mut cluster, client) = only_copy_on_holder(Plan::of(3), 134).await;
+        cluster.disk(HOLDER).only(&format!("/handoff/{OWNER}/"));
+        cluster.disk(HOLDER).set_room(Some(0));
+
+        client.change(Change::LeaveNode { node: TARGET }).await.unwrap();
+        cluster.forget(TARGET);
+        sleep(Duration::from_secs(10)).await;
+        assert!(cluster.disk(HOLDER).injected().full > 0);
+        assert_eq!(pending_on_holder(&client).await, 1);
+
+        cluster.disk(HOLDER).set_room(None);
+        wait_drained(&client, &[HOLDER]).await;
+        cluster.finish().await;
+    });
+}

@@ -1,0 +1,112 @@
+//! A node whose shard has moved away deletes its copy only after the owner has stored the points
+//! that only this copy has.
+
+use std::time::Duration;
+
+use quorate_client::{Client, ClientConfig, WriteOptions};
+use quorate_protocol::{
+    change::Change,
+    consistency::Level,
+    id::{NodeId, ShardId, Version},
+    map::{MoveReason, NewMove, Node, Wish},
+};
+use quorate_tests::harness::{
+    cluster::{Cluster, Plan},
+    history::Ledger,
+    limit::simulated,
+    load::{sample, write},
+    moves::settled,
+    observe::{CONVERGENCE, create_database, export, wait_for},
+    raw::{self, Raw},
+};
+use tokio::time::sleep;
+
+/// A shard with one owner, and a former owner that has one more point.
+struct Scene {
+    cluster: Cluster,
+    client: Client,
+    owner: NodeId,
+}
+
+impl Scene {
+    /// The version of the additional point is `ahead` of the clocks.
+    async fn begin(seed: u64, ahead: Duration) -> Self {
+        // Anti-entropy would copy the point before the move.
+        let plan = Plan::of(3).configured(|_, config| config.compare_s = 0);
+        let mut cluster = Cluster::simulated_with(plan, seed).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 2).await;
+        let all = WriteOptions::at(Level::All);
+        let receipt = write(&client, "db", &[sample(0, 0)], &all, &Ledger::new()).await.unwrap();
+        sleep(Duration::from_secs(5)).await;
+
+        // A hint is stored whatever its version is. Its point is of the same series and shard.
+        let map = client.map();
+        let version = Version(receipt.version.0 + u64::try_from(ahead.as_nanos()).unwrap());
+        let (request, batch) = raw::encode(&map, "db", &[sample(0, 8)], version);
+        let owners = &map.shard(request.shard).unwrap().shard.owners;
+        let [owner, former] = owners[..] else { panic!("{owners:?}") };
+        let holder = Raw::new(cluster.client_env(), cluster.node_credentials(&format!("n{owner}")));
+        assert_eq!(raw::deliver(&holder.connect(&map, former).await, &request, batch).await, None);
+
+        cluster.stop(former).await;
+        let mut scene = Self { cluster, client, owner };
+        scene.take_away(request.shard, former).await;
+        scene.cluster.restart(former).await;
+        scene
+    }
+
+    /// Takes a shard from an owner that is down.
+    async fn take_away(&mut self, shard: ShardId, from: NodeId) {
+        let credentials = self.cluster.node_credentials("n1");
+        let node = self.cluster.client_as(credentials, ClientConfig::default()).await.unwrap();
+        let epoch = || node.map().shard(shard).unwrap().shard.epoch;
+
+        let from = Some(from);
+        let reason = MoveReason::Surplus;
+        let moves =
+            vec![NewMove { shard, epoch: epoch(), from, to: None, reason, counts_at_once: false }];
+        node.admin().change_metadata(Change::BeginMoves { moves }).await.unwrap();
+        let shards = vec![(shard, epoch())];
+        let whole = Change::Whole { shards, agreed: self.cluster.ids(), confirmed: false };
+        node.admin().change_metadata(whole).await.unwrap();
+        node.close().await;
+
+        let policy = self.client.map().policies().next().unwrap().id;
+        self.client.admin().wish(Wish::Copies { policy, copies: 1 }).await.unwrap();
+    }
+
+    async fn points_of_owner(&self) -> usize {
+        export(&self.client, "db", Some(self.owner)).await.unwrap().lines().count()
+    }
+
+    /// Waits until the surplus copy is deleted. The owner must then have both points.
+    async fn finish(self) {
+        let data = |node: &Node| self.cluster.data(node.id).to_owned();
+        wait_for("the point", CONVERGENCE, async || match self.points_of_owner().await {
+            2 => Ok(()),
+            points => Err(format!("the owner has {points}")),
+        })
+        .await;
+        wait_for("the moves", CONVERGENCE, async || settled(&self.client, data).await).await;
+        self.cluster.finish().await;
+    }
+}
+
+#[test]
+fn a_surplus_copy_hands_over_the_point_that_only_it_has() {
+    simulated(async {
+        Scene::begin(4811, Duration::ZERO).await.finish().await;
+    });
+}
+
+#[test]
+fn a_surplus_copy_stays_while_the_owner_refuses_its_point() {
+    simulated(async {
+        // The owner refuses rows whose version is more than a minute ahead.
+        let scene = Scene::begin(4812, Duration::from_secs(110)).await;
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(scene.points_of_owner().await, 1);
+        scene.finish().await;
+    });
+}
