@@ -244,6 +244,7 @@ mod storage {
     mod invalid_parts;
     mod killed_nodes;
     mod many_shards;
+    mod real_syncs;
     mod shard_crash;
     mod shard_files;
     mod shard_sync;

@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub(crate) use self::succession::PendingSuccession;
 use crate::{
-    disk::{Disk, Open},
+    disk::{Disk, Open, directory_of},
     disk_watch::DiskWatch,
 };
 
@@ -282,7 +282,15 @@ impl DataDir {
         let failed = |source| DataError::Io { path: path.to_owned(), source };
         let watch = DiskWatch::default();
         let disk = watch.around(disk);
+
+        // A power cut could otherwise take a new directory away with all that was synced in it. A
+        // parent that cannot be opened for a sync does not stop the start.
+        let missing: Vec<&Path> = path.ancestors().take_while(|path| !path.exists()).collect();
         disk.create_directory(path).map_err(failed)?;
+        for created in missing {
+            let _ = disk.sync_directory(directory_of(created));
+        }
+
         let lock = Lock::take(&path.join(LOCK)).map_err(|error| match error {
             LockError::Held(_) => DataError::Locked(path.to_owned()),
             LockError::Io(source) => DataError::Io { path: path.join(LOCK), source },

@@ -40,21 +40,21 @@ pub(crate) fn strace() -> bool {
     works
 }
 
-fn now() -> f64 {
+pub(super) fn now() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64()
 }
 
 /// One finished system call.
 #[derive(Debug)]
-struct Call {
-    begun: f64,
-    ended: f64,
+pub(super) struct Call {
+    pub(super) begun: f64,
+    pub(super) ended: f64,
     /// The whole text, arguments and result.
-    text: String,
+    pub(super) text: String,
 }
 
 /// The calls in a trace written with `-f -ttt -T`.
-fn calls(trace: &Path) -> Vec<Call> {
+pub(super) fn calls(trace: &Path) -> Vec<Call> {
     let mut open: Vec<(String, f64, String)> = Vec::new();
     let mut calls = Vec::new();
     for line in fs::read_to_string(trace).unwrap().lines() {
