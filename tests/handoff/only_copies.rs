@@ -1,10 +1,10 @@
-//! A hint that is the only copy of its points stays until an owner has stored it.
+//! A hint, or a row after the end of its group, stays until another place has stored its points.
 
 use std::time::Duration;
 
-use quorate_client::{Client, Level, WriteOptions};
+use quorate_client::{Client, ClientConfig, Level, WriteOptions};
 use quorate_protocol::{
-    change::Change,
+    change::{Change, Consent},
     id::{NodeId, Version},
     message::Hints,
 };
@@ -13,8 +13,11 @@ use quorate_tests::harness::{
     disk::JOURNAL,
     history::Ledger,
     limit::simulated,
-    load::{sample, write},
-    observe::{TIME_LIMIT, create_database, export, queues, total, wait_drained},
+    load::{EPOCH, sample, write},
+    observe::{
+        CONVERGENCE, TIME_LIMIT, create_database, export, queues, total, wait_drained, wait_for,
+        wait_until,
+    },
     raw::{self, Raw},
 };
 use tokio::time::sleep;
@@ -22,6 +25,40 @@ use tokio::time::sleep;
 const OWNER: NodeId = NodeId(1);
 const TARGET: NodeId = NodeId(2);
 const HOLDER: NodeId = NodeId(3);
+
+/// Each record of these nodes' journals needs a new segment, so a full disk refuses it at once.
+fn tiny_segments(nodes: u64) -> Plan {
+    Plan::of(nodes).configured(|_, config| {
+        config.journal.segment_bytes = 1;
+        config.journal.spare_segments = 0;
+    })
+}
+
+/// Ends the group after its first point. It answers for a node that is down, as the leader does if
+/// the group fills a disk.
+async fn end_group_without(cluster: &mut Cluster, silent: NodeId) {
+    let credentials = cluster.node_credentials("n1");
+    let node = cluster.client_as(credentials, ClientConfig::default()).await.unwrap();
+    let group = || node.map().policies().next().unwrap().group_at(EPOCH).cloned();
+    let at = EPOCH + 1;
+    let truncate =
+        Change::TruncateGroups { database: "db".to_owned(), name: "default".to_owned(), at };
+    node.admin().change_metadata(truncate).await.unwrap();
+
+    let closing = group().unwrap();
+    let truncation = closing.closing().unwrap().index;
+    let groups = vec![Consent { group: closing.id, truncation, highest: None }];
+    node.admin().change_metadata(Change::ConsentGroups { node: silent, groups }).await.unwrap();
+    wait_until("the group's new end", async || group().unwrap().end == at).await;
+    node.close().await;
+}
+
+fn fill_journals(cluster: &Cluster, nodes: [NodeId; 2]) {
+    for node in nodes {
+        cluster.disk(node).only(JOURNAL);
+        cluster.disk(node).set_room(Some(0));
+    }
+}
 
 /// Three nodes, of which `TARGET` is down. `HOLDER` has the only copy of a point whose shard
 /// belongs to the other two.
@@ -51,12 +88,7 @@ async fn pending_on_holder(client: &Client) -> u64 {
 #[test]
 fn a_hint_waits_while_the_disk_of_its_only_owner_is_full() {
     simulated(async {
-        // Each record needs a new segment.
-        let plan = Plan::of(2).configured(|_, config| {
-            config.journal.segment_bytes = 1;
-            config.journal.spare_segments = 0;
-        });
-        let mut cluster = Cluster::simulated_with(plan, 131).await;
+        let mut cluster = Cluster::simulated_with(tiny_segments(2), 131).await;
         let client = cluster.client().await;
         create_database(&client, "db", 1).await;
         let options = WriteOptions::default();
@@ -100,11 +132,9 @@ fn a_hint_that_is_handed_on_still_counts_as_an_only_copy() {
 #[test]
 fn a_hint_is_not_handed_to_an_owner_that_can_neither_queue_nor_store_it() {
     simulated(async {
-        let plan = Plan::of(3).configured(|node, config| {
+        let plan = tiny_segments(3).configured(|node, config| {
             if node == OWNER {
                 config.handoff.max_bytes = 1;
-                config.journal.segment_bytes = 1;
-                config.journal.spare_segments = 0;
             }
         });
         let (mut cluster, client) = only_copy_on_holder(plan, 133).await;
@@ -140,6 +170,56 @@ fn a_hint_for_a_removed_node_stays_until_it_is_queued_for_the_other_owner() {
 
         cluster.disk(HOLDER).set_room(None);
         wait_drained(&client, &[HOLDER]).await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_hint_after_the_end_of_its_group_goes_to_quarantine_if_it_cannot_be_written_again() {
+    simulated(async {
+        let (mut cluster, client) = only_copy_on_holder(tiny_segments(3), 135).await;
+        cluster.stop(HOLDER).await;
+        cluster.restart(TARGET).await;
+        sleep(Duration::from_secs(15)).await;
+        end_group_without(&mut cluster, HOLDER).await;
+
+        fill_journals(&cluster, [OWNER, TARGET]);
+        cluster.restart(HOLDER).await;
+        wait_for("the quarantine", CONVERGENCE, async || {
+            let all = total(&queues(&client, &[HOLDER]).await?);
+            if all.quarantined == 1 { Ok(()) } else { Err(format!("{all:?}")) }
+        })
+        .await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_row_after_the_end_of_its_group_stays_in_its_shard_until_it_is_written_again() {
+    simulated(async {
+        // Anti-entropy would give the row to the other owner, which would then keep the group open.
+        let plan = tiny_segments(3).configured(|_, config| config.compare_s = 0);
+        let (mut cluster, client) = only_copy_on_holder(plan, 136).await;
+        cluster.restart(TARGET).await;
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(pending_on_holder(&client).await, 0);
+        cluster.stop(TARGET).await;
+        end_group_without(&mut cluster, TARGET).await;
+
+        fill_journals(&cluster, [OWNER, HOLDER]);
+        cluster.restart(TARGET).await;
+        let has_strays = || cluster.node(TARGET).view().health().to_json().contains("stray_points");
+        sleep(CONVERGENCE).await;
+        assert!(has_strays());
+
+        for node in [OWNER, HOLDER] {
+            cluster.disk(node).set_room(None);
+        }
+        wait_for("the move of the row", CONVERGENCE, async || {
+            let lines = export(&client, "db", None).await.map_err(|error| error.to_string())?;
+            if lines.lines().count() == 2 && !has_strays() { Ok(()) } else { Err(lines) }
+        })
+        .await;
         cluster.finish().await;
     });
 }

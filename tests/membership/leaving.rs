@@ -18,7 +18,7 @@ use quorate_protocol::{
     message::{HintAction, HintsDo, QueueStatus, RaftRole, Write},
 };
 use quorate_tests::harness::{
-    cluster::{Cluster, Plan},
+    cluster::{Cluster, Plan, host},
     disk::Keep,
     history::Ledger,
     limit::{real, simulated, soak_or},
@@ -512,6 +512,30 @@ fn a_library_user_cannot_make_a_node_leave_with_the_last_copy() {
 
         client.change(Change::LeaveNode { node: THREE }).await.unwrap();
         ledger.check(&exports(&client, "db", &[ONE, TWO]).await).assert_whole();
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_node_does_not_leave_while_the_other_owner_of_a_shard_cannot_pull_from_it() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 524).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 2).await;
+        let points: Vec<_> = (0..8).map(|n| sample(0, n)).collect();
+        write(&client, "db", &points, &WriteOptions::at(Level::All), &Ledger::new()).await.unwrap();
+
+        // The node that is asked still reaches both.
+        assert_eq!(leader(&client, &cluster.ids()).await, ONE);
+        cluster.net().partition(host(TWO), host(THREE));
+        sleep(Duration::from_secs(30)).await;
+        let leave = Change::LeaveNode { node: THREE };
+        let refused = client.change(leave.clone()).await.unwrap_err();
+        assert!(refused.to_string().contains("n3 may be the only node"), "{refused}");
+
+        cluster.net().heal_all();
+        sleep(Duration::from_secs(30)).await;
+        client.change(leave).await.unwrap();
         cluster.finish().await;
     });
 }
