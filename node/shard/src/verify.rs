@@ -4,11 +4,11 @@
 //! of LMDB. It begins with an *audit*, which checks the structure of the LMDB file.
 //!
 //! Invariants: each page of the file is read with `read(2)` before it is read through the memory
-//! map, where a bad sector would kill the process. The audit reads the tables, the check of the runs
-//! reads the blocks, and the rest is read between the two. Verification changes no file. Read transactions last for one
-//! page, except for the audit and the checksum, which need one snapshot of all keys and read no
-//! blocks. Folds and compactions may continue: a run that is merged away is not counted, and the
-//! verification begins again if a dense pass rewrites the shard.
+//! map, where a bad sector would kill the process. The audit reads the tables, the check of the
+//! runs reads the blocks, and the rest is read between the two. Verification changes no file. Read
+//! transactions last for one page, except for the audit and the checksum, which need one snapshot
+//! of all keys and read no blocks. Folds and compactions may continue: a run that is merged away is
+//! not counted, and the verification begins again if a dense pass rewrites the shard.
 //!
 //! [`runs`] and [`tables`] have the checks, and [`report`] their result. [`precheck`] runs the
 //! cheap checks before a shard is used, [`unchecked_files`] handles shards without a checksum, and

@@ -35,8 +35,8 @@ pub fn is_uninitialized(data: &Path) -> bool {
     length < META_BYTES || (length < 16 * META_BYTES && lacks_second_page().is_some())
 }
 
-/// Asks for the meta pages of a file before they are read. The kernel would otherwise take that read
-/// for the start of a sequential one.
+/// Asks for the meta pages of a file before they are read. The kernel would otherwise take that
+/// read for the start of a sequential one.
 pub(super) fn prefetch_meta_pages(file: &File) {
     prefetch_ranges(file, std::iter::once(0..META_BYTES));
 }

@@ -1,9 +1,9 @@
 //! Asks the kernel for pages before they are read, so that their waits for the disk overlap.
 //!
-//! A [lookup](super::AccessPattern::Lookup) gets one page for each page fault. [`Prefetcher`] is its
-//! read-ahead, which unlike the kernel's follows the size of the values and not a setting of the
-//! device. A table is walked by many separate searches, so each transaction has a few prefetchers
-//! that find such walks by themselves; see [`prefetch_after`].
+//! A [lookup](super::AccessPattern::Lookup) gets one page for each page fault. [`Prefetcher`] is
+//! its read-ahead, which unlike the kernel's follows the size of the values and not a setting of
+//! the device. A table is walked by many separate searches, so each transaction has a few
+//! prefetchers that find such walks by themselves; see [`prefetch_after`].
 //!
 //! Invariant: this is only advice. No answer depends on it, and it waits for no page.
 

@@ -89,8 +89,8 @@ pub(crate) struct WriteJob<'a> {
     /// For a long compaction, the runs that it rewrites. Between its transactions, it runs urgent
     /// merges of other, small runs ([`StoreState::merge_small_runs_first`]).
     pub(crate) long: Option<&'a [SortedRun]>,
-    /// Whether the long compaction is itself a merge of small runs, so that only merges of tiny runs
-    /// may interrupt it.
+    /// Whether the long compaction is itself a merge of small runs, so that only merges of tiny
+    /// runs may interrupt it.
     pub(crate) is_small_merge: bool,
     /// Whether other threads wait for this work.
     pub(crate) urgent: bool,

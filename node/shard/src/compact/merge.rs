@@ -8,8 +8,8 @@
 //! Invariants: a merge keeps exactly the values with the highest version, so it changes no answer.
 //! A run with a damaged block is never merged. A merge of large runs, or a dense pass, runs merges
 //! of small runs between its transactions, also for its own shard. Otherwise folds would reach
-//! `max_runs`, and writes would stall until the long compaction ends. A merge of small runs does the
-//! same for tiny runs: with little memory or a slow disk, it too outlasts many folds.
+//! `max_runs`, and writes would stall until the long compaction ends. A merge of small runs does
+//! the same for tiny runs: with little memory or a slow disk, it too outlasts many folds.
 
 use std::sync::atomic::Ordering;
 

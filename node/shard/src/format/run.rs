@@ -146,8 +146,8 @@ pub(crate) fn block_after(
     }))
 }
 
-/// Deletes blocks of runs that are not kept, for about the cost of writing `max_bytes`. Returns the change of
-/// the checksum. It fails at a block that `may_free` refuses.
+/// Deletes blocks of runs that are not kept, for about the cost of writing `max_bytes`. Returns the
+/// change of the checksum. It fails at a block that `may_free` refuses.
 pub(crate) fn delete_dead(
     txn: &mut RwTxn<'_>,
     runs: &Table,

@@ -3,11 +3,12 @@
 //! Invariants: a read pins its shard only for one transaction, which takes some milliseconds. It
 //! fails if the shard is dropped or loses data meanwhile.
 //!
-//! A query begins with [lookups](AccessPattern::Lookup), which read only the pages that it needs. If
-//! it keeps waiting for single pages, it continues with the kernel's read-around.
+//! A query begins with [lookups](AccessPattern::Lookup), which read only the pages that it needs.
+//! If it keeps waiting for single pages, it continues with the kernel's read-around.
 
 use std::{path::Path, sync::Arc};
 
+use bytes::Bytes;
 use heed::RoTxn;
 use quorate_protocol::{
     deletion::{Cover, Deletion},
@@ -168,6 +169,15 @@ impl Access {
         if let Ok(Some(shard)) = self.store.open.pin(self.id) {
             shard.env.prefetch_if_cold();
         }
+    }
+
+    /// The access for a page of a list that begins after a name. A list that needs a further page
+    /// walks a large table, so it skips the lookups.
+    pub(super) fn for_page_after(mut self, after: Option<&Bytes>) -> Self {
+        if after.is_some() {
+            self.unforeseen_faults = MAX_UNFORESEEN_FAULTS;
+        }
+        self
     }
 
     /// Only the end of a time slice bounds the faults of one transaction, so a read without one,

@@ -180,7 +180,8 @@ fn cold_scans_of_a_large_shard_check_its_tables_seldom_but_not_never() {
     Journal::default().append(&store, SHARD, batch(SHARD, 1, &noise(0..300, 0..1)));
     fold(&store, SHARD).unwrap();
 
-    // Warm scans would check these 1,200 entries every second time. Only that check finds this flip.
+    // Warm scans would check these 1,200 entries every second time. Only that check finds this
+    // flip.
     replace(directory.path(), b"host\0\x012\0\x01", 6, b'3');
     let is_intact_when_cold = |_: &u32| {
         directory.evict(SHARD);
