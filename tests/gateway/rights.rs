@@ -139,8 +139,7 @@ fn every_route_serves_only_the_tokens_that_have_its_right() {
 fn no_route_of_an_open_gateway_shows_data_or_the_cluster_to_a_foreign_page() {
     simulated(async {
         let (cluster, client) = three_databases(6532).await;
-        let mut config = GatewayConfig::default();
-        config.open = true;
+        let config = GatewayConfig { open: true, ..GatewayConfig::default() };
         let gateway = start_gateway(&client, config).await;
 
         // The metrics are those of the gateway's own process.
