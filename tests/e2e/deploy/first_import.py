@@ -300,7 +300,8 @@ class FirstImport(unittest.TestCase):
         ask(host, "ALTER RETENTION POLICY autogen ON home DURATION 52w")
         stop(influxd)
         paused = OPEN | {"INFLUXDB_RETENTION_ENABLED": "false", "INFLUXDB_CONTINUOUS_QUERIES_ENABLED": "false"}
-        message = host.attempt("timeout 90 " + " ".join(START), **paused).stderr
+        message = host.attempt("timeout 90 " + " ".join(START), **paused, INFLUXDB_IFQL_ENABLED="true").stderr
+        self.assertNotIn("QUORATE_ACCEPT_CONFIG_DIFFERENCES=true", message)
         statements = re.findall(r"run '(.*)' there", message)
         self.assertEqual(len(statements), 2, message)
         self.assertFalse((self.volume / "quorate").exists())

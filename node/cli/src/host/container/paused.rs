@@ -1,8 +1,10 @@
-//! InfluxDB's switches that pause its retention and its continuous queries. Quorate has neither
-//! switch, so it would delete or write what InfluxDB did not.
+//! InfluxDB's switches that pause its retention and its continuous queries, and the intervals that
+//! can do the same. Quorate has none of them, so it would delete or write what InfluxDB did not.
 //!
 //! Invariant: no message asks for the variable that accepts differences among its lines to paste,
 //! because that would cut the history.
+
+use std::time::Duration;
 
 use quorate_influx_files::Meta;
 use quorate_influxql::Name;
@@ -11,10 +13,13 @@ use serde::{Deserialize, Serialize};
 use super::{
     configuration::{
         InfluxConfiguration,
-        keys::{QUERIES_SWITCH, RETENTION_SWITCH},
+        keys::{QUERIES_INTERVAL, QUERIES_SWITCH, RETENTION_INTERVAL, RETENTION_SWITCH},
     },
     service::ACCEPT_VARIABLE,
 };
+
+/// Work that InfluxDB does less often than this counts as paused.
+const LONGEST_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// The statements that leave the switches nothing to pause in the databases of an import.
 #[derive(Clone, Default, Deserialize, Serialize)]
@@ -40,7 +45,7 @@ impl PausedWork {
     }
 }
 
-/// The labels of the switches that are off.
+/// The settings that pause a service, each as a clause such as `[retention] enabled is false`.
 #[derive(Clone)]
 pub(super) struct PausedServices {
     pub(super) retention: Option<String>,
@@ -48,23 +53,24 @@ pub(super) struct PausedServices {
 }
 
 impl PausedServices {
-    pub(super) fn read(config: &InfluxConfiguration) -> Self {
-        let label = |name| config.changed(name).map(|setting| setting.label);
-        Self { retention: label(RETENTION_SWITCH), queries: label(QUERIES_SWITCH) }
+    pub(super) fn read(config: &mut InfluxConfiguration) -> Self {
+        let retention = pause(config, RETENTION_SWITCH, RETENTION_INTERVAL);
+        let queries = pause(config, QUERIES_SWITCH, QUERIES_INTERVAL);
+        Self { retention, queries }
     }
 
     /// Says what an import would begin to delete or write, with the remedy.
     pub(super) fn obstacles(&self, work: &PausedWork) -> Vec<String> {
         let mut obstacles = Vec::new();
-        for (label, statements, effect) in [
+        for (pause, statements, effect) in [
             (&self.retention, &work.retentions, "drop the points that are past their retention"),
             (&self.queries, &work.queries, "run the continuous queries"),
         ] {
-            if let Some(label) = label
+            if let Some(pause) = pause
                 && !statements.is_empty()
             {
                 obstacles.push(format!(
-                    "{label} is false, but Quorate would {effect}. To prevent that, go back to \
+                    "{pause}, but Quorate would {effect}. To prevent that, go back to \
                      InfluxDB's image, run '{}' there, and change the image again. To accept it, \
                      set {ACCEPT_VARIABLE} to true",
                     statements.join("; ")
@@ -75,6 +81,22 @@ impl PausedServices {
     }
 }
 
+/// Names the setting that pauses a service, and counts it as used.
+fn pause(config: &mut InfluxConfiguration, switch: &str, interval: &str) -> Option<String> {
+    let is_long =
+        |text: &str| humantime::parse_duration(text).is_ok_and(|every| every > LONGEST_INTERVAL);
+    let (label, value) = match config.changed(switch) {
+        Some(setting) => (setting.label, "false".to_owned()),
+        None => {
+            let setting = config.changed(interval).filter(|setting| is_long(&setting.value))?;
+            (setting.label, setting.value)
+        }
+    };
+
+    config.dismiss(&label);
+    Some(format!("{label} is {value}"))
+}
+
 #[cfg(test)]
 mod tests {
     use quorate_influx_files::{ContinuousQuery, Database, Policy};
@@ -83,14 +105,25 @@ mod tests {
     use crate::host::container::configuration::file;
 
     fn obstacles(text: &str, databases: &[Database]) -> Vec<String> {
-        let config = InfluxConfiguration::new(vec![file::parse(text).unwrap()]);
+        let mut config = InfluxConfiguration::new(vec![file::parse(text).unwrap()]);
         let meta = Meta { databases: databases.to_vec(), ..Meta::default() };
-        PausedServices::read(&config).obstacles(&PausedWork::of(&meta))
+        PausedServices::read(&mut config).obstacles(&PausedWork::of(&meta))
     }
 
     fn database(name: &str, retention_ns: u64) -> Database {
         let policy = Policy { name: "default".to_owned(), retention_ns, ..Policy::default() };
         Database { name: name.to_owned(), policies: vec![policy], ..Database::default() }
+    }
+
+    #[test]
+    fn an_interval_of_more_than_a_day_counts_as_a_pause() {
+        let busy = [database("home", 1)];
+        let with =
+            |interval| obstacles(&format!("[retention]\ncheck-interval = '{interval}'"), &busy);
+        assert_eq!(with("24h0m0s"), [""; 0]);
+
+        let [long] = &with("87600h0m0s")[..] else { panic!("the retention is paused") };
+        assert!(long.starts_with("[retention] check-interval is 87600h0m0s, but"), "{long}");
     }
 
     #[test]

@@ -120,15 +120,11 @@ impl ServicePlan {
         let has_differences =
             !differences.is_empty() || paused.retention.is_some() || paused.queries.is_some();
         let accepts_differences = has_differences && own_switch(ACCEPT_VARIABLE)? == Some(true);
-        if let Some(label) = &paused.retention {
-            config.dismiss(label);
-        }
-        if let Some(label) = &paused.queries
+        if let Some(pause) = &paused.queries
             && (!is_first || accepts_differences)
             && directories.have_queries()
         {
-            config.dismiss(label);
-            differences.push(format!("{label} is false, but Quorate runs the continuous queries"));
+            differences.push(format!("{pause}, but Quorate runs the continuous queries"));
         }
         warn_of_unused(config, is_known);
 
@@ -173,9 +169,17 @@ impl ServicePlan {
     fn add_file_error(&mut self, is_first: bool) {
         match self.sources.file_error.clone() {
             Some(why) if is_first => self.findings.obstacles.push(why),
-            Some(why) => self.remarks.push(format!(
-                "{why}. Until then, the container keeps the address, scheme and listeners of its last start, and the file's last auth-enabled"
-            )),
+            Some(why) => {
+                let mut remark = format!(
+                    "{why}. Until then, the container keeps the address, scheme and listeners of its last start, and the file's last auth-enabled"
+                );
+                if self.is_open && self.sources.logins == LoginChoice::OffByFile {
+                    remark += &format!(
+                        ". That was false, so the gateway checks no passwords. To require them, set {AUTHENTICATION} to true"
+                    );
+                }
+                self.remarks.push(remark);
+            }
             None => {}
         }
     }
@@ -240,9 +244,9 @@ impl ServicePlan {
             remarks.extend(self.remark_on_logins()?);
             remarks.extend_from_slice(&self.remarks);
         }
-        if let Some(label) = &self.paused.retention {
+        if let Some(pause) = &self.paused.retention {
             remarks.push(format!(
-                "{label} is false, but Quorate deletes the points that are past their retention. \
+                "{pause}, but Quorate deletes the points that are past their retention. \
                  Give each policy the retention that you want with ALTER RETENTION POLICY, and \
                  remove that setting"
             ));

@@ -66,7 +66,10 @@ impl SettingSources {
             let file = file.unwrap_or_default();
             let has_required_logins = match history {
                 VolumeHistory::New => Some(false),
-                VolumeHistory::Followed(last) => Some(last.has_required_logins),
+                VolumeHistory::Followed(last) => {
+                    // Under 0.1.10, the variable alone may have opened a joined node.
+                    Some(last.has_required_logins || (has_joined && !opens_gateway(&last.file)?))
+                }
                 VolumeHistory::Ignored { has_required_logins } => {
                     (adopts && file_error.is_none()).then_some(*has_required_logins || has_joined)
                 }
@@ -114,4 +117,10 @@ impl SettingSources {
         let closes = !is_open || (self.has_joined && self.logins != LoginChoice::OffByFile);
         closes.then(|| LastStart { has_required_logins: true, ..memory.clone() })
     }
+}
+
+/// Whether a file has `auth-enabled = false`.
+fn opens_gateway(file: &SettingsLayer) -> Result<bool, Fail> {
+    let setting = InfluxConfiguration::new(vec![file.clone()]).take(AUTHENTICATION)?;
+    Ok(setting.is_some_and(|setting| matches!(setting.is_true(), Ok(false))))
 }

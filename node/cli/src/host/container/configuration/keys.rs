@@ -9,6 +9,9 @@ pub(in crate::host::container) const AUTHENTICATION: &str = "INFLUXDB_HTTP_AUTH_
 pub(in crate::host::container) const HTTP_SWITCH: &str = "INFLUXDB_HTTP_ENABLED";
 pub(in crate::host::container) const RETENTION_SWITCH: &str = "INFLUXDB_RETENTION_ENABLED";
 pub(in crate::host::container) const QUERIES_SWITCH: &str = "INFLUXDB_CONTINUOUS_QUERIES_ENABLED";
+pub(in crate::host::container) const RETENTION_INTERVAL: &str = "INFLUXDB_RETENTION_CHECK_INTERVAL";
+pub(in crate::host::container) const QUERIES_INTERVAL: &str =
+    "INFLUXDB_CONTINUOUS_QUERIES_RUN_INTERVAL";
 /// The limits on writes that Quorate has too, each with the variable of its own setting.
 pub(in crate::host::container) const OWN_LIMITS: [(&str, &str); 2] = [
     ("INFLUXDB_HTTP_MAX_BODY_SIZE", "QUORATE__GATEWAY_SETTINGS__MAX_BODY_BYTES"),

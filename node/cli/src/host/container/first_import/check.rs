@@ -24,6 +24,7 @@ use crate::{
             configuration::keys::AUTHENTICATION,
             findings::StartupObstacles,
             paused::PausedWork,
+            service::ACCEPT_VARIABLE,
             variables::{ContainerVariables, InitialSetup},
             volume,
         },
@@ -70,8 +71,11 @@ pub(super) fn everything(
         }
     };
     if let Some((accounts, paused)) = definitions {
-        if !variables.service.accepts_differences {
-            findings.obstacles.extend(variables.service.paused.obstacles(&paused));
+        let pauses = variables.service.paused.obstacles(&paused);
+        if !pauses.is_empty() && !variables.service.accepts_differences {
+            findings.obstacles.extend(pauses);
+            // Another key may have asked for this variable, which would cut the history too.
+            findings.variables.retain(|line| !line.starts_with(ACCEPT_VARIABLE));
         }
         findings.check_logins(accounts, variables);
     }

@@ -87,8 +87,8 @@ fn name(report: &MeasurementReport) -> String {
     format!("{database}.{policy}: measurement {measurement:?}")
 }
 
-/// The lines with which the log ends the import. `paused_retention` is the label of InfluxDB's
-/// switch, if the user has accepted that Quorate ignores it.
+/// The lines with which the log ends the import. `paused_retention` names InfluxDB's
+/// setting, if the user has accepted that Quorate ignores it.
 pub(super) fn last_lines(
     outcome: &FirstImportOutcome,
     directories: &InfluxDirectories,
@@ -106,9 +106,9 @@ pub(super) fn last_lines(
         directories.list(),
         bytes(outcome.files.disk_bytes)
     );
-    let advice = if let Some(label) = paused_retention {
+    let advice = if let Some(pause) = paused_retention {
         format!(
-            "warning: {files}. Keep them, because {label} is false, and Quorate keeps no values \
+            "warning: {files}. Keep them, because {pause}, and Quorate keeps no values \
              that are past their retention (left out so far: {})",
             grouped(outcome.expired)
         )

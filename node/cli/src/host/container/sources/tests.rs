@@ -131,6 +131,7 @@ impl Volume {
         let was_always_open =
             earlier[followed_from.saturating_sub(1)..].iter().all(|(_, is_open)| *is_open);
         let was_opened_by_file = self.version == Version::V0_1_10
+            && self.starts[0].0.file == File::Says(false)
             && earlier.iter().skip(1).all(|(start, _)| start.variable.is_none());
 
         last_read == Some(File::Says(false))
