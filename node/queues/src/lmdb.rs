@@ -45,7 +45,7 @@ pub use self::{
 #[doc(hidden)]
 pub use self::{
     file_reader::{FileReader, read_once},
-    map::SMALL_FILE_ENTRIES,
+    map::{RecentReads, SMALL_FILE_ENTRIES},
     prefetch::{DiskWaits, Prefetcher, prefetch_after},
 };
 use self::{
@@ -504,8 +504,8 @@ impl<const N: usize> Environment<N> {
                 other => other,
             };
             let txn = txn.map_err(|e| self.wrap(e))?;
-            let follows_walks = pattern == AccessPattern::Lookup && !self.map.is_small();
-            prefetch::within_map(self.map.addresses().end, follows_walks, || body(&txn, tables));
+            let map_end = self.map.addresses().end;
+            prefetch::within_map(map_end, pattern, self.map.is_small(), || body(&txn, tables));
             Ok(())
         })
     }
@@ -515,6 +515,29 @@ impl<const N: usize> Environment<N> {
     #[doc(hidden)]
     pub fn prefetch_if_cold(&self) -> bool {
         self.with(|opened| Ok(self.map.prefetch_if_cold(&opened.env))).unwrap_or(false)
+    }
+
+    /// Runs `body`, which makes this many scattered lookups within the running transaction. Many of
+    /// them get read-around, because each would otherwise wait for a single page.
+    #[doc(hidden)]
+    pub fn scattered_lookups<T>(&self, count: usize, body: impl FnOnce() -> T) -> T {
+        let are_many = count as u64 > map::TOLERATED_FAULTS;
+        let _read_around = are_many.then(|| self.map.enter(AccessPattern::Bulk));
+        body()
+    }
+
+    /// Records the waits of a read for the disk, if it has had any.
+    #[doc(hidden)]
+    pub fn note_waits(&self, mut waits: DiskWaits) {
+        if waits.has_waited() {
+            self.map.note_waits(&waits);
+        }
+    }
+
+    /// Calls `visit`, if reads have waited for the disk a moment ago.
+    #[doc(hidden)]
+    pub fn with_recent_reads(&self, visit: &mut dyn FnMut(&mut RecentReads)) {
+        self.map.with_recent_reads(visit);
     }
 
     /// Asks for all pages of the tables, without those of large values.
@@ -535,19 +558,26 @@ impl<const N: usize> Environment<N> {
         Ok(FileReader::new(&self.map, file, self.path.join(files::DATA_FILE)))
     }
 
-    /// Whether the running write transaction may delete a value of an earlier commit. LMDB frees
-    /// the pages that the header of a large value names, so a damaged one would cost other data.
-    /// The value must never have replaced a longer one, whose pages it would keep.
+    /// Checks that the running write transaction may delete these values of earlier commits. LMDB
+    /// frees the pages that the header of a large value names, so a damaged one would cost other
+    /// data. No value may have replaced a longer one, whose pages it would keep.
     #[doc(hidden)]
-    pub fn may_free(&self, value: &[u8]) -> bool {
-        let Some(pages) = self.map.own_pages(value) else { return true };
+    pub fn check_freeable(&self, values: &[&[u8]]) -> Result<(), EnvError> {
+        // A fault for each header would read around it, and so read the values too.
+        self.map.prefetch_headers(values);
+        let checked = values.iter().try_for_each(|value| self.check_header(value));
+        checked.map_err(|why| EnvError::Damaged { path: self.path.join(files::DATA_FILE), why })
+    }
+
+    fn check_header(&self, value: &[u8]) -> Result<(), String> {
+        let Some(pages) = self.map.own_pages(value) else { return Ok(()) };
         // SAFETY: the value begins directly after the header of its page, so the header is mapped
         // too.
         let header = unsafe {
             let start = value.as_ptr().sub(page::PAGE_HEADER_BYTES);
             std::slice::from_raw_parts(start, page::PAGE_HEADER_BYTES)
         };
-        self.map.check_header(header, &pages).is_ok()
+        self.map.check_header(header, &pages)
     }
 
     /// As [`Self::read`], for a `body` that takes long. A write that has to reopen the environment

@@ -9,6 +9,7 @@
 //! Invariant: the addresses change only while the environment has no transaction.
 
 use std::{
+    collections::BTreeMap,
     fs::File,
     ops::Range,
     os::unix::fs::FileExt,
@@ -25,7 +26,7 @@ use quorate_memory::MutexExt;
 use super::{
     AccessPattern, last_commits,
     page::{self, BTreeHeader, MetaPage},
-    prefetch::{joined, prefetch_ranges},
+    prefetch::{DiskWaits, Prefetcher, READ_AROUND_BYTES, joined, prefetch_ranges, requests},
 };
 use crate::platform::page_cache;
 
@@ -38,8 +39,11 @@ const TINY_FILE_BYTES: u64 = 128 << 10;
 /// leaves. A page with at most this many leaves brings all of them.
 const FEW_LEAVES: usize = 4;
 /// How long a file counts as cold after it was found so. The requests of one query come within
-/// this time, and only the first of them finds the upper pages missing.
+/// this time, and only the first of them finds the upper pages missing. [`RecentReads`] are
+/// forgotten after this time too.
 const COLD_DURATION: Duration = Duration::from_secs(1);
+/// Fewer page faults than this are never a reason for read-around.
+pub(super) const TOLERATED_FAULTS: u64 = 8;
 
 /// The map of one environment.
 #[derive(Default)]
@@ -67,10 +71,28 @@ struct CacheState {
     /// The offsets of the upper pages, as of the commit with the id `commit`.
     upper_pages: Vec<Range<u64>>,
     commit: usize,
+    /// The size of the file at that commit.
+    file_bytes: u64,
     /// When the file was last found cold.
     found_cold: Option<Instant>,
     /// Whether all pages of the B-trees were asked for since then, and since the file was mapped.
     has_all_trees: bool,
+    /// The reads that have waited for the disk, and when the first of them did.
+    recent: Option<(Instant, RecentReads)>,
+}
+
+/// What the last reads of a cold file have in common. One query may walk the file in many small
+/// reads, such as one for each measurement, none of which would notice that alone.
+#[derive(Default)]
+pub struct RecentReads {
+    /// Their page faults, and those among them that no prefetching has foreseen.
+    faults: u64,
+    unforeseen_faults: u64,
+    /// Whether further reads should have read-around: these have kept waiting for single pages of
+    /// tables, or have waited as often as reading the whole file would take.
+    pub need_read_around: bool,
+    /// The read-ahead that they have reached in each sequence of values.
+    pub prefetchers: BTreeMap<u32, Prefetcher>,
 }
 
 /// Keeps read-around on while it lives.
@@ -108,8 +130,9 @@ impl FileMap {
         let is_small = entries as u64 <= SMALL_FILE_ENTRIES;
         self.is_small.store(is_small, Relaxed);
 
-        let whole = 0..trees.offsets(trees.meta.last_page).end;
-        let upper_pages = if whole.end <= TINY_FILE_BYTES {
+        let file_bytes = trees.offsets(trees.meta.last_page).end;
+        let upper_pages = if file_bytes <= TINY_FILE_BYTES {
+            let whole = 0..file_bytes;
             prefetch_ranges(trees.file, [whole.clone()]);
             vec![whole]
         } else {
@@ -119,6 +142,7 @@ impl FileMap {
         let mut cache = self.cache.locked();
         cache.upper_pages = upper_pages;
         cache.commit = trees.meta.transaction;
+        cache.file_bytes = file_bytes;
     }
 
     pub(super) fn is_small(&self) -> bool {
@@ -140,8 +164,8 @@ impl FileMap {
         0..(page::META_PAGES * self.page_bytes.load(Relaxed)) as u64
     }
 
-    /// Switches read-around for a transaction that is about to begin. Returns a guard if the
-    /// transaction wants it on.
+    /// Switches read-around for a transaction, or for a part of one. Returns a guard if it is
+    /// wanted.
     pub(super) fn enter(&self, pattern: AccessPattern) -> Option<ReadAroundGuard<'_>> {
         let is_user = pattern == AccessPattern::Bulk;
         let mut state = self.read_around.locked();
@@ -167,6 +191,7 @@ impl FileMap {
             let mut cache = self.cache.locked();
             cache.found_cold = Some(Instant::now());
             cache.has_all_trees = false;
+            cache.recent = None;
             (cache.upper_pages.clone(), cache.commit)
         };
         prefetch_ranges(&file, remembered);
@@ -177,6 +202,29 @@ impl FileMap {
             self.prefetch_upper_pages(&trees);
         }
         true
+    }
+
+    /// Records a read that has waited for the disk.
+    pub(super) fn note_waits(&self, waits: &DiskWaits) {
+        let faults = waits.faults();
+        let mut cache = self.cache.locked();
+        let whole_file_faults = cache.file_bytes / READ_AROUND_BYTES as u64;
+
+        let (_, recent) =
+            cache.recent.get_or_insert_with(|| (Instant::now(), RecentReads::default()));
+        recent.faults += faults;
+        recent.unforeseen_faults += faults.saturating_sub(waits.foreseen_faults());
+        recent.need_read_around = recent.unforeseen_faults >= TOLERATED_FAULTS
+            || recent.faults >= TOLERATED_FAULTS.max(whole_file_faults);
+    }
+
+    /// Calls `visit`, if reads have waited for the disk a moment ago.
+    pub(super) fn with_recent_reads(&self, visit: &mut dyn FnMut(&mut RecentReads)) {
+        let mut cache = self.cache.locked();
+        cache.recent.take_if(|(since, _)| since.elapsed() >= COLD_DURATION);
+        if let Some((_, recent)) = &mut cache.recent {
+            visit(recent);
+        }
     }
 
     /// Asks for all pages of the B-trees, unless they are probably cached.
@@ -199,6 +247,21 @@ impl FileMap {
         let start = (address - addresses.start).checked_sub(page::PAGE_HEADER_BYTES)?;
         let end = start + page::pages_for(value.len(), page_bytes) * page_bytes;
         start.is_multiple_of(page_bytes).then_some(start as u64..end as u64)
+    }
+
+    /// Asks for the first page of each value that has pages of its own.
+    pub(super) fn prefetch_headers(&self, values: &[&[u8]]) {
+        let start = self.addresses().start;
+        let page_bytes = rustix::param::page_size() as u64;
+        let pages = values.iter().filter_map(|value| self.own_pages(value)).map(|pages| {
+            let first = pages.start / page_bytes * page_bytes;
+            first..first + page_bytes
+        });
+        for request in requests(pages) {
+            page_cache::prefetch_mapped(
+                start + request.start as usize..start + request.end as usize,
+            );
+        }
     }
 
     /// Checks that the header of a large value names exactly these pages.

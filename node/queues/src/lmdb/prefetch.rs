@@ -16,11 +16,14 @@ use std::{
 
 use quorate_protocol::cold::ColdSort;
 
+use super::AccessPattern;
 use crate::platform::page_cache::{self, ThreadDiskUse};
 
 /// The most bytes that one call asks for. The kernel cuts a longer range down to the read-ahead or
 /// the largest request of the device.
 const REQUEST_BYTES: usize = 128 << 10;
+/// The bytes that the kernel reads around a page fault, with its default settings.
+pub(super) const READ_AROUND_BYTES: usize = 128 << 10;
 /// Ranges of a file with at most this many bytes between them are read as one, because a further
 /// request would cost more.
 const JOINED_GAP_BYTES: u64 = 12 << 10;
@@ -40,6 +43,8 @@ thread_local! {
     /// The end of the map that this thread's read transaction uses, or 0 without one. The map of
     /// another file may follow it directly.
     static MAP_END: Cell<usize> = const { Cell::new(0) };
+    /// The bytes that a page fault in that transaction reads for certain.
+    static FAULT_BYTES: Cell<usize> = const { Cell::new(0) };
     /// The prefetchers for the tables of that transaction, the last used one first. There are none
     /// if the tables need no read-ahead.
     static WALKS: RefCell<Option<[Prefetcher; TABLE_WALKS]>> = const { RefCell::new(None) };
@@ -47,11 +52,18 @@ thread_local! {
     static FORESEEN_FAULTS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Runs a read transaction, whose prefetchers stop at `map_end`. Only with `follows_walks` does
-/// [`prefetch_after`] have an effect.
-pub(super) fn within_map(map_end: usize, follows_walks: bool, transaction: impl FnOnce()) {
+/// Runs a read transaction, whose prefetchers stop at `map_end`. With `has_tables`, all pages of
+/// the tables were asked for already.
+pub(super) fn within_map(
+    map_end: usize,
+    pattern: AccessPattern,
+    has_tables: bool,
+    transaction: impl FnOnce(),
+) {
+    let is_lookup = pattern == AccessPattern::Lookup;
     MAP_END.set(map_end);
-    WALKS.set(follows_walks.then(Default::default));
+    FAULT_BYTES.set(if is_lookup { rustix::param::page_size() } else { READ_AROUND_BYTES / 2 });
+    WALKS.set((is_lookup && !has_tables).then(Default::default));
     transaction();
     MAP_END.set(0);
     WALKS.set(None);
@@ -101,7 +113,7 @@ impl Prefetcher {
         }
         let page_bytes = rustix::param::page_size();
         let pages = value.start / page_bytes * page_bytes..value.end.next_multiple_of(page_bytes);
-        let wanted = self.advance(pages, page_bytes);
+        let wanted = self.advance(pages, FAULT_BYTES.get());
 
         let end = wanted.end.min(MAP_END.get());
         let mut requests = 0;
@@ -119,7 +131,7 @@ impl Prefetcher {
     }
 
     /// Moves on to the pages of the next value, and returns the addresses to ask for.
-    fn advance(&mut self, pages: Range<usize>, page_bytes: usize) -> Range<usize> {
+    fn advance(&mut self, pages: Range<usize>, fault_bytes: usize) -> Range<usize> {
         let mut ahead = 0;
         if self.is_near(&pages) {
             ahead = (AHEAD_FACTOR * self.used_bytes).clamp(MIN_AHEAD_BYTES, MAX_AHEAD_BYTES);
@@ -129,8 +141,8 @@ impl Prefetcher {
         self.used_bytes += pages.len();
         self.last = pages.clone();
 
-        // A page fault reads a single page just as well.
-        if pages.len() + ahead <= page_bytes {
+        // A page fault reads that much just as well, and a request would keep it from reading more.
+        if pages.len() + ahead <= fault_bytes {
             return 0..0;
         }
         if !(self.requested.start..=self.requested.end).contains(&pages.start) {
@@ -160,12 +172,20 @@ pub(super) fn joined(ranges: impl IntoIterator<Item = Range<u64>>, gap: u64) -> 
     ranges
 }
 
-/// Asks for ranges of a file, in few requests.
+/// Covers ranges of a file with few requests.
+pub(super) fn requests(
+    ranges: impl IntoIterator<Item = Range<u64>>,
+) -> impl Iterator<Item = Range<u64>> {
+    joined(ranges, JOINED_GAP_BYTES).into_iter().flat_map(|range| {
+        let end = range.end;
+        range.step_by(REQUEST_BYTES).map(move |start| start..end.min(start + REQUEST_BYTES as u64))
+    })
+}
+
+/// Asks for ranges of a file.
 pub(super) fn prefetch_ranges(file: &File, ranges: impl IntoIterator<Item = Range<u64>>) {
-    for range in joined(ranges, JOINED_GAP_BYTES) {
-        for start in range.clone().step_by(REQUEST_BYTES) {
-            page_cache::prefetch(file, start..range.end.min(start + REQUEST_BYTES as u64));
-        }
+    for request in requests(ranges) {
+        page_cache::prefetch(file, request);
     }
 }
 
@@ -196,15 +216,14 @@ impl DiskWaits {
         page_cache::thread_disk_use() != self.at_start
     }
 
-    /// The number of page faults beyond those that the values of [`Prefetcher::fetch`] account for.
-    /// Short work counts as having none.
-    #[must_use]
-    pub fn unforeseen_faults(self) -> u64 {
-        if self.last_polled.elapsed() < WAIT_POLL_INTERVAL {
-            return 0;
-        }
-        let faults = page_cache::thread_disk_use().faults - self.at_start.faults;
-        faults.saturating_sub(FORESEEN_FAULTS.get() - self.foreseen_at_start)
+    /// The number of page faults that have waited for the disk.
+    pub(super) fn faults(&self) -> u64 {
+        page_cache::thread_disk_use().faults - self.at_start.faults
+    }
+
+    /// The number of page faults that the values of [`Prefetcher::fetch`] account for.
+    pub(super) fn foreseen_faults(&self) -> u64 {
+        FORESEEN_FAULTS.get() - self.foreseen_at_start
     }
 }
 

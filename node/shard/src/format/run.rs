@@ -147,15 +147,16 @@ pub(crate) fn block_after(
 }
 
 /// Deletes blocks of runs that are not kept, for about the cost of writing `max_bytes`. Returns the
-/// change of the checksum. It fails at a block that `may_free` refuses.
+/// change of the checksum. It fails if `may_free` refuses them.
 pub(crate) fn delete_dead(
     txn: &mut RwTxn<'_>,
     runs: &Table,
     is_kept: &dyn Fn(u32) -> bool,
-    may_free: &dyn Fn(&[u8]) -> bool,
+    may_free: &mut dyn FnMut(&[&[u8]]) -> bool,
     max_bytes: usize,
 ) -> heed::Result<TableChecksum> {
     let mut dead_keys = Vec::new();
+    let mut dead_blocks = Vec::new();
     let mut change = TableChecksum::default();
     let mut run = 0;
     let mut bytes = 0;
@@ -175,9 +176,7 @@ pub(crate) fn delete_dead(
                 if BlockKey::decode(key).is_none_or(|key| key.run != found.run) {
                     break;
                 }
-                if !may_free(block) {
-                    return Err(MdbError::Corrupted.into());
-                }
+                dead_blocks.push(block);
                 dead_keys.push(key.to_vec());
                 change.remove(TableId::Runs, key, block);
                 let has_own_pages = block.len() > OWN_PAGES_BYTES;
@@ -194,6 +193,9 @@ pub(crate) fn delete_dead(
         run = next;
     }
 
+    if !may_free(&dead_blocks) {
+        return Err(MdbError::Corrupted.into());
+    }
     for key in &dead_keys {
         runs.delete(txn, key)?;
     }

@@ -4,11 +4,10 @@
 //! fails if the shard is dropped or loses data meanwhile.
 //!
 //! A query begins with [lookups](AccessPattern::Lookup), which read only the pages that it needs.
-//! If it keeps waiting for single pages, it continues with the kernel's read-around.
+//! If the reads of a shard keep waiting for single pages, they get the kernel's read-around.
 
 use std::{path::Path, sync::Arc};
 
-use bytes::Bytes;
 use heed::RoTxn;
 use quorate_protocol::{
     deletion::{Cover, Deletion},
@@ -32,9 +31,6 @@ use crate::{
         slot::ShardStateSlot,
     },
 };
-
-/// The number of page faults, each for a single page, after which a read stops using lookups.
-const MAX_UNFORESEEN_FAULTS: u64 = 8;
 
 /// One read transaction of a shard, with the state that a read needs during it.
 #[derive(Clone, Copy)]
@@ -89,8 +85,6 @@ pub struct Access {
     losses: u64,
     /// Whether the read has called [`OpenShard::check_for_scan`], which it does only once.
     is_checked: bool,
-    /// The page faults of the read that no prefetching has foreseen.
-    unforeseen_faults: u64,
     /// The time slice in which the read works.
     pub(super) time_slice: TimeSlice,
 }
@@ -112,16 +106,7 @@ impl Access {
         let losses = slot.as_ref().map_or(0, |slot| slot.losses());
         let store = Arc::clone(store);
         let time_slice = TimeSlice::default();
-        Ok(Self {
-            store,
-            id,
-            slot,
-            deletions,
-            losses,
-            is_checked: false,
-            unforeseen_faults: 0,
-            time_slice,
-        })
+        Ok(Self { store, id, slot, deletions, losses, is_checked: false, time_slice })
     }
 
     /// The deletions that may cover stored values now.
@@ -166,24 +151,19 @@ impl Access {
 
     /// Opens the shard, and asks for the pages that every read of it needs. This call blocks.
     pub(super) fn prefetch(&self) {
-        if let Ok(Some(shard)) = self.store.open.pin(self.id) {
+        if self.slot.is_some()
+            && let Ok(Some(shard)) = self.store.open.pin(self.id)
+        {
             shard.env.prefetch_if_cold();
         }
     }
 
-    /// The access for a page of a list that begins after a name. A list that needs a further page
-    /// walks a large table, so it skips the lookups.
-    pub(super) fn for_page_after(mut self, after: Option<&Bytes>) -> Self {
-        if after.is_some() {
-            self.unforeseen_faults = MAX_UNFORESEEN_FAULTS;
-        }
-        self
-    }
-
     /// Only the end of a time slice bounds the faults of one transaction, so a read without one,
     /// such as that of a repair, never uses lookups.
-    fn pattern(&self) -> AccessPattern {
-        if self.time_slice.is_timed() && self.unforeseen_faults < MAX_UNFORESEEN_FAULTS {
+    fn pattern(&self, shard: &OpenShard) -> AccessPattern {
+        let mut is_walked = false;
+        shard.env.with_recent_reads(&mut |recent| is_walked = recent.need_read_around);
+        if self.time_slice.is_timed() && !is_walked {
             AccessPattern::Lookup
         } else {
             AccessPattern::Bulk
@@ -224,7 +204,7 @@ impl Access {
             let time_slice = &self.time_slice;
             let memory = self.store.reads();
 
-            let read = shard.env.read_as(self.pattern(), |txn, tables| {
+            let read = shard.env.read_as(self.pattern(shard), |txn, tables| {
                 let runs = &shard.state_in(txn, tables)?.runs;
                 let read = body(ShardSnapshot {
                     id,
@@ -239,7 +219,7 @@ impl Access {
                 read.map_err(|error| ShardError::from(shard.env.wrap(error)))
             });
             result = Some(read.map_err(stop)?);
-            self.unforeseen_faults += waits.unforeseen_faults();
+            shard.env.note_waits(waits);
         }
 
         self.check_losses().map(|()| result)

@@ -55,7 +55,6 @@ impl Listing {
         after: Option<Bytes>,
         page_bytes: usize,
     ) -> Self {
-        let access = access.for_page_after(after.as_ref());
         let names = SmallestNames::new(after.unwrap_or_default(), round_bytes(&access, page_bytes));
         let lister = NameLister::new(measurement, condition, encoded_condition, listed, names);
         Self(PagedRead::new(access, lister, page_bytes))

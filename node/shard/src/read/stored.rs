@@ -172,6 +172,13 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
             runs.sort_by_key(|run| run.min_time);
         }
 
+        // A read may continue where another one has ended, as with neighbouring measurements.
+        if blocks.prefetchers.is_empty() {
+            shard.env.with_recent_reads(&mut |recent| {
+                blocks.prefetchers.clone_from(&recent.prefetchers)
+            });
+        }
+
         // The first run takes over the times that were decoded in the previous transaction.
         let runs = runs.into_iter().map(|run| RunReadState {
             run,
@@ -196,10 +203,13 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
         }
     }
 
-    /// Ends the reader's use of the transaction. Saves the first run's decoded times for the next
-    /// reader, and updates the metrics.
+    /// Ends the reader's use of the transaction. Saves the first run's decoded times and the
+    /// read-ahead for the next reader, and updates the metrics.
     pub(super) fn finish(self) {
         self.blocks.times = self.runs.into_iter().next().map(|run| run.times).unwrap_or_default();
+        let prefetchers = &self.blocks.prefetchers;
+        self.shard.env.with_recent_reads(&mut |recent| recent.prefetchers.clone_from(prefetchers));
+
         metrics::counter!("quorate_shard_decoded_blocks_total").increment(self.decoded_blocks);
         if self.window_cache_hits > 0 {
             metrics::counter!("quorate_shard_window_cache_hits_total")

@@ -374,10 +374,11 @@ impl WalkSource {
             let keys = scope.series.iter();
             let mut lookups: Vec<_> =
                 keys.map(|key| SeriesLookup { hash: series_hash(key), key, id: 0 }).collect();
-            series::find(txn, tables, &mut lookups)?;
-            for missed in lookups.iter().filter(|lookup| lookup.id == 0) {
-                series::confirm_absent(txn, tables, missed.key)?;
-            }
+            at.shard.env.scattered_lookups(lookups.len(), || {
+                series::find(txn, tables, &mut lookups)?;
+                let mut missed = lookups.iter().filter(|lookup| lookup.id == 0);
+                missed.try_for_each(|lookup| series::confirm_absent(txn, tables, lookup.key))
+            })?;
 
             // An id of 0 means that the series was not found.
             let ids = lookups.iter().map(|lookup| lookup.id).filter(|id| *id != 0).collect();

@@ -458,14 +458,19 @@ impl OpenShard {
     /// Deletes as many blocks of dead runs as fit into one transaction.
     pub(crate) fn delete_dead(&self, among: Option<&[SortedRun]>) -> Result<(), EnvError> {
         let max = self.config.txn_bytes;
-        self.write(|txn, tables| {
+        let mut damage = None;
+        let deleted = self.write(|txn, tables| {
             // Read the state within the transaction, so that no run can become live in between.
             // If the record is damaged, no run is known to be dead.
             let Some(state) = state::read(txn, tables)? else { return Ok(()) };
             let is_kept = |run| self.is_kept(&state, among, run);
-            let may_free = |block: &[u8]| self.env.may_free(block);
-            run::delete_dead(txn, &tables.runs, &is_kept, &may_free, max)?.record(txn, tables)
-        })
+            let mut may_free = |blocks: &[&[u8]]| {
+                damage = self.env.check_freeable(blocks).err();
+                damage.is_none()
+            };
+            run::delete_dead(txn, &tables.runs, &is_kept, &mut may_free, max)?.record(txn, tables)
+        });
+        damage.map_or(deleted, Err)
     }
 
     /// The version table of a live run, if it has a readable one. Tables are cached.

@@ -26,6 +26,7 @@ use crate::{
     Config, FirstPages, Selecting, ShardStore, TimeSlice, Wanted,
     executor::Executor,
     fault::{Fault, Probe, Step},
+    format::run::BlockKey,
     store::page_cache::PageCacheEstimate,
 };
 
@@ -134,18 +135,18 @@ fn noise(series: Range<u16>, times: Range<i64>) -> Vec<Cell> {
     series.flat_map(|series| times.clone().map(move |time| row(series, time))).collect()
 }
 
-/// Selects one series of [`noise`], or all.
-fn evaluator(series: Option<u16>) -> Evaluator {
+/// Selects these series of [`noise`], or all if there are none.
+fn evaluator(series: impl IntoIterator<Item = u16>) -> Evaluator {
     let key = |series: u16| {
         let host = Bytes::from(host(2 + 10 * series));
         Bytes::from([&b"cpu,host="[..], &host].concat())
     };
-    let series = series.map(key).into_iter().collect();
+    let series = series.into_iter().map(key).collect();
     Evaluator::new(Selection { series, ..Selection::default() }).unwrap()
 }
 
 /// Reads as a query does, and returns whether that has succeeded.
-fn select(store: &ShardStore, series: Option<u16>) -> bool {
+fn select(store: &ShardStore, series: impl IntoIterator<Item = u16>) -> bool {
     let access = store.access(SHARD).unwrap();
     let mut selecting = Selecting::begin(access, (evaluator(series), None), None, 1 << 20);
     let mut answers = Vec::new();
@@ -178,6 +179,56 @@ fn a_start_and_a_lookup_read_few_pages_and_a_scan_waits_for_few() {
     let scan = cost(|| assert!(select(&store, None)));
     assert!(scan.bytes >= u64::from(SERIES) * 8 * ROWS as u64, "{scan:?}");
     assert!(scan.faults < 32, "{scan:?}");
+}
+
+#[test]
+fn small_reads_that_walk_a_shard_together_share_their_read_ahead() {
+    let Some(directory) = ColdDirectory::new() else { return };
+    let store = directory.finished_store();
+    assert!(select(&store, Some(7)));
+    let mut in_order: Vec<u16> = (0..SERIES).collect();
+    in_order.sort_by_key(|series| host(2 + 10 * series));
+
+    // A busy machine may take longer than reads are remembered, but not between all of them.
+    directory.evict(SHARD);
+    let costs = in_order.into_iter().map(|series| cost(|| assert!(select(&store, Some(series)))));
+    let with_requests = costs.filter(|cost| cost.bytes > 0).count();
+    assert!(with_requests < usize::from(SERIES) / 2, "{with_requests}");
+}
+
+#[test]
+fn a_lookup_of_many_keys_does_not_wait_for_each_page_of_the_hashes() {
+    let Some(directory) = ColdDirectory::new() else { return };
+    let store = open(Config::default(), directory.path());
+    Journal::default().append(&store, SHARD, batch(SHARD, 1, &noise(0..6000, 0..1)));
+    now(store.densify(SHARD)).unwrap();
+    assert!(select(&store, Some(7)));
+
+    // The hashes fill about 40 pages.
+    directory.evict(SHARD);
+    let lookup = cost(|| assert!(select(&store, 1000..1200)));
+    assert!(lookup.faults < 25, "{lookup:?}");
+}
+
+#[test]
+fn a_start_does_not_read_the_blocks_that_an_interrupted_merge_has_left() {
+    let Some(directory) = ColdDirectory::new() else { return };
+    let store = open(Config::default(), directory.path());
+    Journal::default().append(&store, SHARD, batch(SHARD, 1, &noise(0..1, 0..1)));
+    fold(&store, SHARD).unwrap();
+    let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
+    let leave_blocks = shard.env.write(|txn, tables| {
+        let mut keys = (1..=32).map(|series| BlockKey { run: 9, series, start: 0 }.encode());
+        keys.try_for_each(|key| tables.runs.put(txn, &key, &[1; 100 << 10]))
+    });
+    leave_blocks.unwrap();
+    drop(shard);
+    drop(store);
+
+    directory.evict(SHARD);
+    let start = cost(|| assert_eq!(runs(&open(Config::default(), directory.path()), SHARD), 1));
+    assert!(start.bytes < directory.file_bytes() / 4, "{start:?}");
+    assert_eq!(open(Config::default(), directory.path()).verify(SHARD).unwrap().garbage_blocks, 0);
 }
 
 #[test]

@@ -86,7 +86,9 @@ pub(crate) fn check_closed(path: &Path, is_stored: bool) -> Result<(), ShardErro
     // Series and blocks of an interrupted fold are checked too, because the next fold builds on
     // them.
     check_tables(&env, path, VerifyPhase::Ids(IdsCheck::default()))?;
-    if !read_tables(&env, |txn, tables| has_all_blocks(txn, tables, &state))? {
+    let is_whole = env
+        .read(|txn, tables| has_all_blocks(txn, tables, &state).map_err(|error| env.wrap(error)));
+    if !is_whole? {
         return Err(damaged(path, TABLES_DISAGREE));
     }
     Ok(())

@@ -59,8 +59,7 @@ impl UnionListing {
     ) -> Option<Self> {
         let first = shards.first()?;
         let memory = first.store.reads();
-        let shards = shards.iter().map(|access| access.clone().for_page_after(after.as_ref()));
-        let after = after.clone().unwrap_or_default();
+        let after = after.unwrap_or_default();
         let round_bytes = round_bytes(first, page_bytes);
 
         let lister = NameLister::new(
@@ -71,13 +70,13 @@ impl UnionListing {
             SmallestNames::new(after.clone(), round_bytes),
         );
 
-        let start = |access| ShardNameCursor {
-            access,
+        let start = |access: &Access| ShardNameCursor {
+            access: access.clone(),
             frontier: ListingFrontier::Through(after.clone()),
             round_bytes: 0,
             is_untouched: true,
         };
-        let mut cursors: Vec<ShardNameCursor> = shards.map(start).collect();
+        let mut cursors: Vec<ShardNameCursor> = shards.iter().map(start).collect();
 
         // Move the frontier of each settled shard past the names that the cache has for it.
         let settled: Vec<&mut ShardNameCursor> =
