@@ -204,10 +204,10 @@ fn a_lookup_of_many_keys_does_not_wait_for_each_page_of_the_hashes() {
     now(store.densify(SHARD)).unwrap();
     assert!(select(&store, Some(7)));
 
-    // The hashes fill about 40 pages.
+    // The hashes fill about 20 pages.
     directory.evict(SHARD);
     let lookup = cost(|| assert!(select(&store, 1000..1200)));
-    assert!(lookup.faults < 25, "{lookup:?}");
+    assert!(lookup.faults < 14, "{lookup:?}");
 }
 
 #[test]
