@@ -123,10 +123,6 @@ impl<'m> MountEntry<'m> {
         let is_layer = self.kind == "overlay" && self.root == "/";
         !is_anonymous && !is_layer
     }
-
-    pub(crate) fn is_in_memory(&self) -> bool {
-        self.kind == "tmpfs"
-    }
 }
 
 /// The type of the file system that `path` is on, if that is a network file system.

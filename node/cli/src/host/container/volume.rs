@@ -204,9 +204,7 @@ pub(super) fn is_kept(path: &Path) -> bool {
 /// Says where the data goes, and what to do if it would not stay there.
 pub(super) fn place(dir: &Path) -> String {
     let place = format!("Quorate keeps all its data in {}", dir.display());
-    let mounts = directories::mounts();
-    let mount = MountEntry::of(&directories::existing(dir), &mounts);
-    if mount.is_none_or(|mount| mount.is_kept() && !mount.is_in_memory()) {
+    if is_kept(dir) {
         return place;
     }
     format!("{place}. Mount a volume there or above it, or the data is lost with this container")
