@@ -102,8 +102,7 @@ fn a_pass_verifies_each_of_many_shards_once_and_finds_the_damaged_one() {
         assert_eq!(value(&metrics, DAMAGED), 1.0);
         let on_disk: u64 = files.iter().map(|file| file.metadata().unwrap().len()).sum();
         let passes_over_files = value(&metrics, BYTES) / on_disk as f64;
-        // The counter is rough, so one pass can count a little less than the files have.
-        assert!((0.9..3.0).contains(&passes_over_files), "{passes_over_files}");
+        assert!((1.0..3.0).contains(&passes_over_files), "{passes_over_files}");
         cluster.finish().await;
     });
 }

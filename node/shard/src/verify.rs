@@ -58,7 +58,7 @@ pub struct Verification {
     next_read_offset: Option<u64>,
     /// The ranges of the file that are neither tables nor blocks, ascending.
     unread: Vec<Range<u64>>,
-    /// The number of bytes of them that were read.
+    /// The number of bytes that audits have read, and that were read of those ranges.
     read_bytes: u64,
     /// The `OpenShard::opening` number for which `progress` is valid.
     opening: Option<u64>,
@@ -198,7 +198,9 @@ impl Verification {
         if self.opening.replace(opening) != Some(opening) {
             let evicts = store.inner.evicts_after_last_pass();
             self.progress = VerifyProgress { evicts, ..VerifyProgress::default() };
-            self.unread = shard.audit().inspect_err(|_| self.opening = None)?;
+            let coverage = shard.audit().inspect_err(|_| self.opening = None)?;
+            self.read_bytes += coverage.read_bytes;
+            self.unread = coverage.unread;
         }
         if let Some(at) = self.next_read_offset {
             self.next_read_offset = self.read_file(&shard, at)?;

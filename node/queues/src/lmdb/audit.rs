@@ -82,6 +82,8 @@ pub struct Audit {
     is_listed: LargeValueFilter,
     /// The numbers of the free pages within the file.
     free: Vec<usize>,
+    /// The number of pages of B-trees that the audit has read.
+    tree_pages: usize,
     /// Collects the entries that the audit reads, if the caller wants them.
     records: Option<Vec<LmdbEntry>>,
 }
@@ -136,6 +138,7 @@ impl Audit {
             large: Vec::new(),
             is_listed: |_, _| true,
             free: Vec::new(),
+            tree_pages: 0,
             records: None,
         }
     }
@@ -177,6 +180,13 @@ impl Audit {
         let used = self.meta.last_page + 1;
         let unused = self.offsets(used, self.in_file.saturating_sub(used));
         joined(free.chain(large).chain([unused]).filter(|range| !range.is_empty()), 0)
+    }
+
+    /// The bytes of the meta pages and the B-trees, which the audit has read.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn read_bytes(&self) -> u64 {
+        (page::META_PAGES + self.tree_pages) as u64 * self.meta.page_bytes as u64
     }
 
     /// Checks all tables, and returns their names and entries. This is for small files.
@@ -246,6 +256,7 @@ impl Audit {
     ) -> Result<usize, EnvError> {
         self.claim(number, 1)?;
         let bytes = self.read(number, self.meta.page_bytes)?;
+        self.tree_pages += 1;
         let is_leaf = depth == 1;
         let nodes = page::nodes(&bytes, number, is_leaf).ok_or_else(|| self.malformed(number))?;
         // LMDB ignores the first key of a branch.

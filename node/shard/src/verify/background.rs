@@ -154,7 +154,13 @@ impl ShardStore {
             let rest = RunsCheck::behind(check.checkpoint.block);
             check.verification.progress.phase = VerifyPhase::Runs(rest);
         }
-        let bytes = if reads_file { check.note_file(read_before) } else { check.note_page() };
+
+        let mut bytes = check.verification.read_bytes - read_before;
+        if reads_file {
+            check.note_file();
+        } else {
+            bytes += check.note_page();
+        }
         Ok((bytes, report))
     }
 
@@ -169,12 +175,11 @@ impl ShardStore {
 }
 
 impl ShardCheck {
-    /// Notes that more of the file was read than `read_before` bytes, and returns how much more.
-    fn note_file(&mut self, read_before: u64) -> u64 {
+    /// Notes how far the file was read.
+    fn note_file(&mut self) {
         let unread = &mut self.verification.next_read_offset;
         *unread = unread.filter(|next| *next < self.file_bytes);
         self.checkpoint.offset = unread.unwrap_or(self.file_bytes);
-        self.verification.read_bytes - read_before
     }
 
     /// Notes that a page was verified, and returns its approximate size in bytes.

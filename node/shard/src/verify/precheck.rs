@@ -94,17 +94,26 @@ pub(crate) fn check_closed(path: &Path, is_stored: bool) -> Result<(), ShardErro
     Ok(())
 }
 
+/// The part of a file that an audit has read.
+#[derive(Default)]
+pub(super) struct AuditCoverage {
+    pub(super) read_bytes: u64,
+    /// The ranges of the file that are neither tables nor blocks, ascending.
+    pub(super) unread: Vec<Range<u64>>,
+}
+
 impl OpenShard {
     /// Audits the pages of the open file, except those of blocks, which the verification of their
-    /// run checks. Returns the ranges of the file that neither of the two reads.
-    pub(super) fn audit(&self) -> Result<Vec<Range<u64>>, ShardError> {
-        let mut unread = Vec::new();
+    /// run checks.
+    pub(super) fn audit(&self) -> Result<AuditCoverage, ShardError> {
+        let mut coverage = AuditCoverage::default();
         self.env.audit_with(&mut |audit| {
             let audit = audit.listing(is_no_block).run(&TABLE_NAMES)?;
-            unread = audit.unread_ranges();
+            coverage =
+                AuditCoverage { read_bytes: audit.read_bytes(), unread: audit.unread_ranges() };
             audit.check_large(|_| true)
         })?;
-        Ok(unread)
+        Ok(coverage)
     }
 
     /// Compares the tables with their checksum at the start of a scan, once scans have collected
