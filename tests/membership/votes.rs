@@ -227,3 +227,35 @@ fn a_node_may_be_stopped_as_soon_as_its_leave_demotion_or_drain_has_succeeded() 
         }
     }
 }
+
+/// The texts of the notices on too few voters, from all members.
+async fn few_voters_notices(client: &Client) -> Vec<String> {
+    let report = client.survey(TIME_LIMIT).await.unwrap();
+    let answers = report.members.into_iter().map(|(_, answer)| answer.unwrap());
+    let notices = answers.flat_map(|answer| answer.notices.unwrap_or_default());
+    notices.filter(|notice| notice.kind == "few_voters").map(|notice| notice.detail).collect()
+}
+
+#[test]
+fn a_leave_after_a_demotion_names_the_promotion_that_lets_three_nodes_survive_a_failure() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(4, 577).await;
+        let client = cluster.client().await;
+        client.change(Change::SetVoting { node: TWO, votes: false }).await.unwrap();
+        assert_eq!(few_voters_notices(&client).await, [""; 0]);
+
+        client.change(Change::LeaveNode { node: NodeId(4) }).await.unwrap();
+        cluster.retire(NodeId(4)).await;
+        let notices = few_voters_notices(&client).await;
+        assert_eq!(notices.len(), 1, "{notices:?}");
+        assert!(notices[0].ends_with("run 'quorate node-ctl promote n2'"), "{notices:?}");
+
+        client.change(Change::SetVoting { node: TWO, votes: true }).await.unwrap();
+        wait_healthy(&client, &[ONE, TWO, THREE]).await;
+        assert_eq!(few_voters_notices(&client).await, [""; 0]);
+
+        cluster.crash(THREE, Keep::Synced);
+        create_database(&client, "db", 2).await;
+        cluster.finish().await;
+    });
+}

@@ -484,6 +484,13 @@ impl Meta {
         zone_advice::zone_risk(&self.map(), &votes)
     }
 
+    /// The promotions that would raise the voters to three. Only the leader names them.
+    #[must_use]
+    pub fn too_few_voters(&self) -> Option<String> {
+        self.leads()?;
+        zone_advice::too_few_voters(&self.map(), self.config.max_voters as usize)
+    }
+
     /// How far this node's log reaches, and how much of it the map includes.
     #[must_use]
     pub fn log(&self) -> LogEnd {

@@ -1,9 +1,11 @@
-//! Says when the loss of one zone would stop the cluster, and which command prevents that.
+//! Says when the loss of one zone or one voter would stop the cluster, and which command prevents
+//! that.
 //!
-//! Invariants: the advice is a pure function of the map and the voters. It is given only with three
-//! named zones or more, and only if its commands remove the risk. It leaves out what the cluster
-//! corrects by itself, such as votes that the leader is about to swap and shards that are moving.
-//! It also leaves out shards with one or two copies, which lose their quorum with any owner.
+//! Invariants: the advice is a pure function of the map and the voters. It is given only if its
+//! commands remove the risk, and for zones only with three named ones or more. It leaves out what
+//! the cluster corrects by itself, such as votes that the leader is about to swap and shards that
+//! are moving. It also leaves out shards with one or two copies, which lose their quorum with any
+//! owner.
 
 #[cfg(test)]
 mod tests;
@@ -47,6 +49,30 @@ pub(super) fn zone_risk(map: &ClusterMap, votes: &VoterConfig) -> Option<String>
     risks.extend(majority_risk(map, votes));
     risks.extend(quorum_risks(map));
     (!risks.is_empty()).then(|| risks.join("; "))
+}
+
+/// Names the demoted members whose promotion would raise the voters to three.
+pub(super) fn too_few_voters(map: &ClusterMap, max_voters: usize) -> Option<String> {
+    let mut voters: Vec<&Node> = map.active_nodes().filter(|node| may_vote(node)).collect();
+    let present = voters.len();
+    if present >= FEWEST_FOR_MAJORITY || max_voters < FEWEST_FOR_MAJORITY {
+        return None;
+    }
+
+    let mut demoted = promotable(map);
+    let mut commands = Vec::new();
+    while voters.len() < FEWEST_FOR_MAJORITY {
+        let counts = ZoneCounts::of(voters.iter().copied());
+        let emptiest = (0..demoted.len()).min_by_key(|at| counts.in_zone_of(demoted[*at]))?;
+        commands.push(command("promote", demoted[emptiest]));
+        voters.push(demoted.remove(emptiest));
+    }
+
+    Some(format!(
+        "the cluster has only {}, so it would have no leader if a voter failed: run {}",
+        counted(present as u64, "voter"),
+        commands.join(" and ")
+    ))
 }
 
 /// A number of nodes in each zone.
@@ -111,6 +137,15 @@ fn may_vote(node: &Node) -> bool {
     node.state == NodeState::Active
 }
 
+/// The demoted members that are not draining.
+fn promotable(map: &ClusterMap) -> Vec<&Node> {
+    map.active_nodes().filter(|node| !may_vote(node) && !map.is_draining(node.id)).collect()
+}
+
+fn command(verb: &str, node: &Node) -> String {
+    format!("'quorate node-ctl {verb} {}'", shell::operand(&node.name))
+}
+
 /// Says which zone has too many votes, if promotions and demotions can change that.
 fn majority_risk(map: &ClusterMap, votes: &VoterConfig) -> Option<String> {
     let eligible: Vec<&Node> = map.active_nodes().filter(|node| may_vote(node)).collect();
@@ -121,9 +156,6 @@ fn majority_risk(map: &ClusterMap, votes: &VoterConfig) -> Option<String> {
     let wanted = safe_electorate(map, votes, eligible.clone())?;
     let promoted = wanted.iter().filter(|node| !may_vote(node));
     let demoted = eligible.iter().filter(|node| wanted.iter().all(|other| other.id != node.id));
-    let command = |verb: &str, node: &Node| {
-        format!("'quorate node-ctl {verb} {}'", shell::operand(&node.name))
-    };
     let mut commands: Vec<String> = promoted.map(|node| command("promote", node)).collect();
     commands.extend(demoted.map(|node| command("demote", node)));
 
@@ -146,8 +178,7 @@ fn safe_electorate<'m>(
     votes: &VoterConfig,
     mut eligible: Vec<&'m Node>,
 ) -> Option<Vec<&'m Node>> {
-    let mut demoted: Vec<&Node> =
-        map.active_nodes().filter(|node| !may_vote(node) && !map.is_draining(node.id)).collect();
+    let mut demoted = promotable(map);
 
     // More voters survive more faults, so first use the demoted nodes of the other zones.
     while !votes.final_votes_by_zone(&eligible).survives_any_loss() {

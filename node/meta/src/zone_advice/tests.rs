@@ -64,6 +64,27 @@ fn there_is_no_advice_if_the_leader_spreads_the_votes_or_if_nothing_helps() {
 }
 
 #[test]
+fn promotions_are_named_exactly_if_they_raise_the_voters_to_three() {
+    let expected = "the cluster has only 2 voters, so it would have no leader if a voter failed: \
+                    run 'quorate node-ctl promote n2'";
+    assert_eq!(too_few_voters(&map("aAb"), 5).unwrap(), expected);
+
+    let followed = |zones| after_following(zones, &too_few_voters(&map(zones), 3).unwrap());
+    assert_eq!(followed("..A"), "..a");
+    assert_eq!(followed("aAA"), "aaa");
+    assert_eq!(followed("aABBC"), "aAbBc");
+
+    for (zones, max_voters) in [("abc", 5), ("aaaA", 5), ("ab", 5), ("aB", 5), ("abC", 2)] {
+        assert_eq!(too_few_voters(&map(zones), max_voters), None, "{zones}");
+    }
+
+    let mut map = map("abC");
+    let draining = quorate_protocol::map::Draining { node: NodeId(3), leave: false };
+    std::sync::Arc::make_mut(&mut map.wishes).draining.push(draining);
+    assert_eq!(too_few_voters(&map, 5), None);
+}
+
+#[test]
 fn a_shard_gets_the_remedy_that_its_zones_allow() {
     let remedy = |zones: &str, owners: &[u64]| {
         let owners: Vec<NodeId> = owners.iter().copied().map(NodeId).collect();

@@ -63,6 +63,7 @@ impl NodeServices {
         all.extend(self.departure.leaving_notice());
         all.extend(self.membership.majority_notice());
         all.extend(self.cx.meta.zone_risk().map(|detail| notice("zone_risk", false, detail)));
+        all.extend(self.cx.meta.too_few_voters().map(|detail| notice("few_voters", false, detail)));
         all.extend(self.membership.kept_notice());
         all.extend(self.membership.revocations_notice());
         all.extend(self.membership.second_cluster_notice());
