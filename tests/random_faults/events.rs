@@ -17,7 +17,7 @@ mod draw;
 mod sickness;
 mod visitors;
 
-use std::{collections::BTreeSet, net::Ipv4Addr, panic::catch_unwind, time::Duration};
+use std::{collections::BTreeSet, net::Ipv4Addr, ops::Range, panic::catch_unwind, time::Duration};
 
 use quorate_client::{Client, WriteOptions};
 use quorate_node::config::MetaConfig;
@@ -57,6 +57,9 @@ const SICKNESS: u64 = 0;
 const COPIES: u64 = 6;
 /// The first of two parts whose nodes lose data again and again, and whose clients are killed.
 const DAMAGE: u64 = 7;
+/// These seeds have nine nodes, which space their keep-alives and reports out. They belong to the
+/// part [`COPIES`], because those reports reveal a restored directory.
+const NINE_NODES: Range<u64> = 6_500_000..7_000_000;
 /// The number of events in a sequence. A sequence with damage has twice as many.
 const EVENTS: u64 = 6;
 /// How long the load runs before the first event.
@@ -386,7 +389,8 @@ impl World {
     async fn new(seed: u64) -> Self {
         let dice = Dice::new(seed);
         let part = seed / 1_000_000;
-        let nodes = 3 + dice.below(if part >= DAMAGE { 3 } else { 2 });
+        let few_nodes = 3 + dice.below(if part >= DAMAGE { 3 } else { 2 });
+        let nodes = if NINE_NODES.contains(&seed) { 9 } else { few_nodes };
 
         // Small segments make a crash fast, because it copies the node's files.
         let plan = Plan::of(nodes).configured(move |_, config| {
@@ -551,7 +555,11 @@ fn sequences(part: u64) {
     };
     let mut seeds: Vec<u64> = match numbers("QUORATE_SEED") {
         Some((first, last)) => (first..=last).collect(),
-        None => (part * 1_000_000..part * 1_000_000 + count).chain(TELLING).collect(),
+        None => {
+            let first = part * 1_000_000;
+            let large = NINE_NODES.take(soak_or(1, 40));
+            (first..first + count).chain(TELLING).chain(large).collect()
+        }
     };
     seeds.retain(|seed| seed / 1_000_000 == part);
     let fails = |seed: &u64| catch_unwind(|| simulated(sequence(*seed))).is_err();

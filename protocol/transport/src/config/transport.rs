@@ -344,6 +344,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn keep_alives_are_spaced_out_from_seven_peers_on_but_three_fit_into_the_idle_timeout() {
+        let config = TransportConfig::default();
+        assert!(config.quic_among(6).is_none());
+
+        // quinn has no getters, so only the debug text shows the pause.
+        for (peers, pause) in [(7, "350ms"), (12, "600ms"), (usize::MAX, "1.666666666s")] {
+            let settings = format!("{:?}", config.quic_among(peers).unwrap());
+            assert!(
+                settings.contains(&format!("keep_alive_interval: Some({pause})")),
+                "{settings}"
+            );
+        }
+    }
+
+    #[test]
     fn the_connection_window_covers_every_stream_window() {
         let config = TransportConfig::default();
         assert!(config.max_streams() * 2 * config.stream_window <= config.receive_budget);
