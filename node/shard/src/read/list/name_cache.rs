@@ -186,8 +186,8 @@ impl CachedUnion {
             _ => return None,
         };
 
-        let new_names = round.names.iter().filter(|name| !self.names.contains_key(&name[..]));
-        let name_bytes: usize = new_names.map(|name| NAME_BYTES + name.len()).sum();
+        let (known_names, new_names) = self.partition_known(&round.names);
+        let name_bytes: usize = new_names.iter().map(|name| NAME_BYTES + name.len()).sum();
         let bytes =
             self.bytes - replaced_bytes + MEMBER_BYTES + round.frontier.bytes() + name_bytes;
         if bytes > memory.names.union_bytes() {
@@ -203,17 +203,45 @@ impl CachedUnion {
         }
         union.bytes = bytes;
 
-        for name in &round.names {
-            match union.names.get_mut(&name[..]) {
-                Some(slots) => slots.insert(slot),
-                None => union.names.entry(name[..].into()).or_default().insert(slot),
-            }
+        union.mark_known(&known_names, slot);
+        for name in new_names {
+            union.names.entry(name[..].into()).or_default().insert(slot);
         }
 
         let frontier = round.frontier.clone();
         let member = UnionMember { outline: Arc::downgrade(outline), slot, frontier };
         union.members.insert(Arc::as_ptr(outline).addr(), member);
         Some(slot)
+    }
+
+    /// Divides ascending names into those that the union has, and the others.
+    ///
+    /// Shards mostly have the same names, so this walks both lists together. It searches only where
+    /// they differ, so that a shard with few of the union's names does not walk past all others.
+    fn partition_known<'n>(&self, names: &'n [Bytes]) -> (Vec<&'n Bytes>, Vec<&'n Bytes>) {
+        let mut cached = self.names.range::<[u8], _>(..);
+        names.iter().partition(|name| {
+            if cached.next().is_some_and(|(next, _)| next[..] == name[..]) {
+                return true;
+            }
+            cached = self.names.range::<[u8], _>(starting_at(name));
+            cached.next().is_some_and(|(next, _)| next[..] == name[..])
+        })
+    }
+
+    /// Adds a shard to ascending names that the union has. It walks like [`Self::partition_known`].
+    fn mark_known(&mut self, names: &[&Bytes], slot: usize) {
+        let mut cached = self.names.range_mut::<[u8], _>(..);
+        for name in names {
+            let mut found = cached.next().filter(|(next, _)| next[..] == name[..]);
+            if found.is_none() {
+                cached = self.names.range_mut::<[u8], _>(starting_at(name));
+                found = cached.next();
+            }
+            if let Some((_, slots)) = found {
+                slots.insert(slot);
+            }
+        }
     }
 
     fn slots(&self) -> ShardBitmap {
@@ -247,6 +275,10 @@ impl CachedUnion {
             && members
                 .all(|(address, member)| member.is_outdated() || self.members.contains_key(address))
     }
+}
+
+const fn starting_at(name: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
+    (Bound::Included(name), Bound::Unbounded)
 }
 
 struct NameCacheEntry {
