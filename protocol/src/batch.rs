@@ -33,6 +33,8 @@ pub use checkpoint::SeriesCheckpoint;
 pub use column::Column;
 #[doc(hidden)]
 pub use convert::Conversions;
+#[doc(hidden)]
+pub use decode::BlockIndex;
 pub use decode::{
     DecodedBatch, DecodedKeys, DecodedMeasurement, DecodedSeries, EncodedBatch, EncodedColumn,
     EncodedMeasurement, EncodedSeries, Excerpt, Home, KnownSeries, LazyMeasurement,

@@ -22,6 +22,7 @@ use crate::{
     rows::Rows,
 };
 
+mod block_index;
 mod check;
 mod excerpt;
 mod keys;
@@ -32,6 +33,7 @@ mod renumber;
 mod samples;
 mod tags;
 
+pub use block_index::BlockIndex;
 pub use check::{Home, PartError};
 pub use excerpt::{EncodedMeasurement, Excerpt};
 pub use keys::{DecodedKeys, SeriesList};

@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use quorate_protocol::id::{Sequence, ShardId};
+use quorate_protocol::id::{DatabaseId, Sequence, ShardId};
 
 use crate::{Config, store::slot::ShardStateSlot, write::fresh::Memtable};
 
@@ -55,9 +55,12 @@ impl FoldDelays {
     /// Advances the delay of each shard by one scheduler tick. `slots` must be sorted by shard id.
     /// `folded` is the total bytes that the node has folded since its start.
     pub(super) fn tick(&mut self, slots: &[Arc<ShardStateSlot>], folded: u64, config: &Config) {
+        let series = possible_series(slots);
         self.0.retain(|shard, delay| {
-            let found = slots.binary_search_by_key(shard, |slot| slot.id);
-            found.map(|at| delay.tick(&slots[at], folded, config)).is_ok()
+            let Ok(at) = slots.binary_search_by_key(shard, |slot| slot.id) else { return false };
+            delay.tick(&slots[at], folded, config);
+            delay.has_ended |= is_wanted_early(&slots[at].fresh(), &series, config);
+            true
         });
     }
 
@@ -87,15 +90,35 @@ impl FoldDelay {
     }
 }
 
-/// Whether fresh batches are folded after one tick, without a delay. `stored_series` is the number
-/// of series in the shard's file.
-pub(super) fn is_wanted_early(fresh: &Memtable, stored_series: u64, config: &Config) -> bool {
-    let has_chosen_age = config.fold_age_ms > 0;
-    // Series count towards their limit only once they are folded.
-    let may_pass_limit = stored_series + fresh.rows() > config.max_series_per_database;
+/// The most series that each database can have in the shards that are being written. The limit on
+/// series applies to the sum of a group's shards. The store knows no groups, but the shards of a
+/// group get their writes together.
+fn possible_series(slots: &[Arc<ShardStateSlot>]) -> BTreeMap<DatabaseId, u64> {
+    let mut series = BTreeMap::new();
+    for slot in slots {
+        let stored_series = slot.stored().series;
+        let fresh = slot.fresh();
+        if let Some(database) = fresh.database() {
+            *series.entry(database).or_default() += stored_series + fresh.rows();
+        }
+    }
+    series
+}
 
-    // A dashboard that has read the batches will read them again.
-    let slows_reads = fresh.was_read() || fresh.batches() >= MANY_BATCHES;
+/// Whether fresh batches are folded after one tick, without a delay.
+fn is_wanted_early(
+    fresh: &Memtable,
+    possible_series: &BTreeMap<DatabaseId, u64>,
+    config: &Config,
+) -> bool {
+    let has_chosen_age = config.fold_age_ms > 0;
+
+    // Series count towards their limit only once they are folded.
+    let series = fresh.database().and_then(|database| possible_series.get(&database));
+    let may_pass_limit = series.is_some_and(|series| *series > config.max_series_per_database);
+
+    // A list of all measurements decodes every batch, and a dashboard will ask for it again.
+    let slows_reads = fresh.was_listed() || fresh.batches() >= MANY_BATCHES;
 
     fresh.bytes() >= MIN_EARLY_BYTES && (slows_reads || has_chosen_age || may_pass_limit)
 }

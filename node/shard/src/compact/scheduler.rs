@@ -30,7 +30,7 @@ use quorate_protocol::id::{Sequence, ShardId};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use super::{
-    fold_timing::{self, FoldDelays},
+    fold_timing::FoldDelays,
     prune, purge,
     refusals::CompactionKind,
     watchdog::{self, Watchdog},
@@ -365,12 +365,10 @@ impl CompactionPool {
                 continue;
             }
 
-            let stored_series = slot.stored().series;
             let fresh = slot.fresh();
             let Some(first) = fresh.first() else { continue };
             let bytes = fresh.bytes();
             let load_ends = fresh.load_ends(&store.config);
-            let is_early = fold_timing::is_wanted_early(&fresh, stored_series, &store.config);
             drop(fresh);
 
             // A shard is folded if it has enough bytes, if its oldest batch has waited long enough,
@@ -378,8 +376,8 @@ impl CompactionPool {
             let has_ended = load_ends.is_some_and(|end| end <= now);
             schedule.next_pause =
                 load_ends.filter(|_| !has_ended).into_iter().chain(schedule.next_pause).min();
-            let is_due = first <= schedule.accepted_at_ticks[1]
-                && (is_early || !schedule.fold_delays.is_delayed(slot.id));
+            let is_due =
+                first <= schedule.accepted_at_ticks[1] && !schedule.fold_delays.is_delayed(slot.id);
             let worth = bytes >= enough || is_due || has_ended;
             if worth && best.is_none_or(|(most, _)| bytes > most) {
                 best = Some((bytes, slot));

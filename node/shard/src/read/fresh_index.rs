@@ -213,7 +213,7 @@ impl FreshIndex {
                 found.batches[*number as usize] = Some(Arc::clone(indexed));
             } else if !found.others.is_empty() || access.time_slice.is_abandoned() {
                 found.others.push(entry);
-            } else if let Some(block) = entry.batch.block(name) {
+            } else if let Some(block) = entry.block(name) {
                 let encoded =
                     entry.measurement(block, large).filter(|_| entry.sequence > index.folded);
                 match encoded.and_then(|encoded| measurement.add(&entry, encoded, budget)) {

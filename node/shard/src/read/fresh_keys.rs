@@ -49,6 +49,12 @@ impl FreshKeys {
         } else {
             (None, entries)
         };
+        if let Some(slot) = &access.slot
+            && !others.is_empty()
+        {
+            slot.fresh().note_listed();
+        }
+
         let visited = VisitedSeriesLists::default();
         let may_fold = !only_measurements;
         Ok(Self { index, indexed, others, visited, only_measurements, may_fold })

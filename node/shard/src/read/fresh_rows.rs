@@ -157,15 +157,12 @@ pub(super) fn entries(
     times: &Range<i64>,
     last: Sequence,
 ) -> Result<(Vec<Arc<FreshBatch>>, Arc<FreshIndex>), ShardError> {
-    let mut fresh = slot.fresh();
+    let fresh = slot.fresh();
     if fresh.is_gone() {
         return Err(ShardError::Gone(slot.id));
     }
     let mut entries = fresh.within(times.start, times.end, last);
     entries.retain(|entry| entry.batch.header().part.shard == slot.id);
-    if !entries.is_empty() {
-        fresh.note_read();
-    }
     Ok((entries, fresh.index()))
 }
 

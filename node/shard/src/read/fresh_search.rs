@@ -140,7 +140,7 @@ impl TagPrefilter {
             if is_wide || entry.batch.bytes().len() < large || access.time_slice.is_abandoned() {
                 return true;
             }
-            let block = entry.batch.block(name).filter(|block| block.len() >= large);
+            let block = entry.block(name).filter(|block| block.len() >= large);
             let measurement = block.and_then(|block| entry.measurement(block, large));
             // Leave a batch with few series to the index. Indexing it is as quick as searching it,
             // and the index also knows which batches have the newest rows of a series.

@@ -102,7 +102,8 @@ fn the_latest_time_counts_what_is_fresh_and_what_is_stored() {
 fn fresh_bytes_are_bounded_and_come_back_with_the_fold() {
     let dir = scratch();
     let one = batch(SHARD, 1, &[cell(1, 1, 0, 1)]);
-    let bytes = one.bytes().len() as u64 + crate::write::fresh::ENTRY_BYTES;
+    let index_bytes = quorate_protocol::batch::BlockIndex::BYTES_PER_BLOCK;
+    let bytes = (one.bytes().len() + index_bytes) as u64 + crate::write::fresh::ENTRY_BYTES;
     let config = Config { fresh_bytes: 2 * bytes + 10, busy_retry_ms: 33, ..Config::default() };
     let store = open(config, dir.path());
     let mut journal = Journal::default();

@@ -8,7 +8,7 @@
 use std::{
     collections::VecDeque,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -16,15 +16,15 @@ use std::{
 
 use quorate_memory::{Counter, MutexExt, Purpose, Share};
 use quorate_protocol::{
-    batch::{EncodedBatch, EncodedMeasurement, KnownSeries},
-    id::Sequence,
+    batch::{BlockIndex, EncodedBatch, EncodedMeasurement, KnownSeries},
+    id::{DatabaseId, Sequence},
 };
 use tokio::time::Instant;
 
 use super::throttle::WriteThrottle;
 use crate::{Config, read::fresh_index::FreshIndex};
 
-/// The memory of an entry besides the bytes of its batch.
+/// The memory of an entry besides the bytes of its batch and the index of its blocks.
 pub(crate) const ENTRY_BYTES: u64 = 192;
 
 /// Fresh batches are worth a fold if their weight exceeds `fold_bytes` divided by this. Folding
@@ -140,6 +140,8 @@ pub struct Admission {
 pub(crate) struct FreshBatch {
     pub(crate) sequence: Sequence,
     pub(crate) batch: EncodedBatch,
+    /// The first read of a measurement builds this index.
+    blocks: OnceLock<BlockIndex>,
     /// The parsed layouts of the large measurements that reads have used. Each takes at most a few
     /// percent of the size of its block.
     large: Mutex<Vec<Arc<EncodedMeasurement>>>,
@@ -167,7 +169,12 @@ impl FreshBatch {
             let blocks = self.batch.blocks().filter(|_| is_valid);
             return blocks.filter_map(|block| self.measurement(block, large)).collect();
         };
-        Vec::from_iter(self.batch.block(name).and_then(|block| self.measurement(block, large)))
+        self.block(name).and_then(|block| self.measurement(block, large)).into_iter().collect()
+    }
+
+    /// The block of the measurement with this escaped name, if the batch has it.
+    pub(crate) fn block(&self, name: &[u8]) -> Option<&[u8]> {
+        self.blocks.get_or_init(|| BlockIndex::new(&self.batch)).find(&self.batch, name)
     }
 
     /// Parses the layout of one measurement's block in this batch. The result is cached if the
@@ -194,6 +201,13 @@ impl FreshBatch {
         self.batch.bytes().len() as u64
     }
 
+    /// The bytes that the entry counts for in the budget. The index of its blocks counts from the
+    /// start, so that a read need not ask for memory to build it.
+    fn memory(&self) -> u64 {
+        let blocks = u64::from(self.batch.header().measurements);
+        self.bytes() + ENTRY_BYTES + blocks * BlockIndex::BYTES_PER_BLOCK as u64
+    }
+
     pub(crate) fn rows(&self) -> u64 {
         u64::from(self.batch.header().rows)
     }
@@ -218,6 +232,8 @@ impl FreshBatch {
 pub(crate) struct Memtable {
     entries: VecDeque<Arc<FreshBatch>>,
     bytes: u64,
+    /// The bytes that the entries count for in the budget.
+    memory: u64,
     /// The last record that is folded.
     applied: Sequence,
     /// The sum of the entries' weights.
@@ -229,8 +245,8 @@ pub(crate) struct Memtable {
     longest_gap: Duration,
     /// The weight of the entries that the last fold took.
     folded_weight: u64,
-    /// Whether a read has used entries since the last fold.
-    was_read: bool,
+    /// Whether a list of all measurements has visited entries since the last fold.
+    was_listed: bool,
     /// Whether the shard was dropped, and so takes no more batches.
     is_dropped: bool,
     budget: Arc<MemtableBudget>,
@@ -243,13 +259,14 @@ impl Memtable {
         Self {
             entries: VecDeque::new(),
             bytes: 0,
+            memory: 0,
             applied: Sequence(0),
             weight: 0,
             rows: 0,
             pushed_at: None,
             longest_gap: Duration::ZERO,
             folded_weight: 0,
-            was_read: false,
+            was_listed: false,
             is_dropped: false,
             budget,
             index: Arc::default(),
@@ -270,14 +287,16 @@ impl Memtable {
             let entry = Arc::new(FreshBatch {
                 sequence,
                 batch,
+                blocks: OnceLock::new(),
                 large: Mutex::default(),
                 decoded: AtomicU64::new(0),
             });
             self.bytes += entry.bytes();
+            self.memory += entry.memory();
             self.weight += entry.weight();
             self.rows += entry.rows();
             self.note_arrival(config);
-            self.budget.counter.add((entry.bytes() + ENTRY_BYTES) as usize);
+            self.budget.counter.add(entry.memory() as usize);
             self.entries.push_back(entry);
         }
         true
@@ -347,12 +366,12 @@ impl Memtable {
         self.pushed_at?.checked_add(pause)
     }
 
-    pub(crate) const fn note_read(&mut self) {
-        self.was_read = true;
+    pub(crate) const fn note_listed(&mut self) {
+        self.was_listed = true;
     }
 
-    pub(crate) const fn was_read(&self) -> bool {
-        self.was_read
+    pub(crate) const fn was_listed(&self) -> bool {
+        self.was_listed
     }
 
     pub(crate) fn index(&self) -> Arc<FreshIndex> {
@@ -367,17 +386,17 @@ impl Memtable {
         while let Some(first) = self.entries.front()
             && first.sequence <= through
         {
-            let bytes = first.bytes();
-            self.bytes -= bytes;
+            self.bytes -= first.bytes();
+            self.memory -= first.memory();
             self.weight -= first.weight();
             self.rows -= first.rows();
-            self.budget.fold(bytes + ENTRY_BYTES);
+            self.budget.fold(first.memory());
             self.entries.pop_front();
         }
 
         self.folded_weight = weight_before - self.weight;
         self.longest_gap = Duration::ZERO;
-        self.was_read = false;
+        self.was_listed = false;
 
         self.entries.shrink_to(2 * self.entries.len());
         if self.entries.is_empty() { std::mem::take(&mut self.index) } else { self.index() }
@@ -386,7 +405,7 @@ impl Memtable {
     /// Removes all entries of a dropped shard, and refuses new ones.
     pub(crate) fn drop_all(&mut self) {
         self.is_dropped = true;
-        let memory = self.memory();
+        let memory = std::mem::take(&mut self.memory);
         self.entries = VecDeque::new();
         self.index = Arc::default();
         self.bytes = 0;
@@ -411,9 +430,13 @@ impl Memtable {
         self.rows
     }
 
-    /// The bytes that the entries count for in the budget.
-    pub(crate) fn memory(&self) -> u64 {
-        self.bytes + self.entries.len() as u64 * ENTRY_BYTES
+    pub(crate) const fn memory(&self) -> u64 {
+        self.memory
+    }
+
+    /// The database of the entries, if there are any.
+    pub(crate) fn database(&self) -> Option<DatabaseId> {
+        self.entries.front().map(|entry| entry.batch.header().part.database)
     }
 
     /// The first record that is not folded.

@@ -2,12 +2,19 @@
 
 use quorate_protocol::{
     batch::{Batch, EncodedBatch, PartHeader, Selection, encode_part},
-    id::FieldId,
+    id::{DatabaseId, FieldId},
     point::Point,
+    select::{Listed, Matcher},
 };
 
 use super::*;
-use crate::{Config, ScanFilter, ShardStore, fault::Step, healing, tests::support::*};
+use crate::{
+    Config, ScanFilter, ShardStore,
+    fault::Step,
+    healing,
+    read::{list::Listing, time_slice::TimeSlice},
+    tests::support::*,
+};
 
 fn pool(store: &ShardStore, idle: u32) -> CompactionPool {
     CompactionPool {
@@ -271,16 +278,31 @@ impl ScrapedShard {
 
     /// Writes a scrape of about 300 KiB.
     fn scrape(&mut self) {
+        self.scrape_into(PartHeader { shard: SHARD, ..PartHeader::default() });
+    }
+
+    fn scrape_into(&mut self, header: PartHeader) {
         let mut scrape = Batch::new();
         for host in 0..1_000 {
             let point = Point::builder("up").tag("host", format!("{host:0300}")).field("v", 1);
             scrape.push(&point.at(self.second).unwrap());
         }
 
-        let header = PartHeader { shard: SHARD, ..PartHeader::default() };
         let id = |_: &[u8], _: &[u8], _| Some(FieldId(1));
         let part = encode_part(&scrape, &header, Selection::All, &id).unwrap();
-        self.journal.append(&self.store, SHARD, EncodedBatch::parse(part).unwrap());
+        self.journal.append(&self.store, header.shard, EncodedBatch::parse(part).unwrap());
+    }
+
+    fn list_series(&self, measurement: Option<&'static str>) {
+        let access = self.store.access(SHARD).unwrap();
+        let scope = (measurement.map(Into::into), Matcher::All(Vec::new()), None);
+        let mut listing = Listing::begin(access, scope, Listed::Series, None, 1 << 20);
+
+        let mut names = 0;
+        while !listing.is_over() {
+            names += listing.page(TimeSlice::default()).into_iter().map(Result::unwrap).count();
+        }
+        assert_eq!(names, 1_000);
     }
 
     /// Lets the scheduler work for some seconds.
@@ -343,6 +365,24 @@ async fn a_chosen_age_and_a_near_limit_of_series_end_the_delay() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn shards_of_one_database_approach_the_limit_of_series_together() {
+    for (other_database, folded_at) in [(0, &[20, 20, 50, 50][..]), (1, &[20, 20])] {
+        let dir = scratch();
+        // One shard alone stays below the limit, even if each of its fresh rows is a new series.
+        let config = Config { max_series_per_database: 4_500, ..Config::default() };
+        let mut shard = ScrapedShard::new(config, dir.path());
+        let database = DatabaseId(other_database);
+        let other = PartHeader { database, shard: ShardId(SHARD.0 + 1), ..PartHeader::default() };
+
+        for _ in 0..4 {
+            shard.scrape_into(other);
+            shard.scrape_regularly(1).await;
+        }
+        assert_eq!(shard.folded_at, folded_at);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_batches_of_many_small_senders_end_the_delay() {
     for (senders, folded_at) in [(200, &[20][..]), (300, &[20, 50])] {
         let dir = scratch();
@@ -357,7 +397,7 @@ async fn the_batches_of_many_small_senders_end_the_delay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_ends_the_delay_of_one_fold() {
+async fn a_list_of_all_measurements_ends_the_delay_of_one_fold_and_a_panel_does_not() {
     let dir = scratch();
     let mut shard = ScrapedShard::new(Config::default(), dir.path());
     shard.scrape_regularly(5).await;
@@ -367,8 +407,13 @@ async fn a_read_ends_the_delay_of_one_fold() {
     let scan = shard.store.scan_begin(SHARD, filter).await.unwrap();
     assert_eq!(scan.map(|series| series.unwrap().rows.len()).sum::<usize>(), 5_000);
 
+    shard.list_series(Some("up"));
     shard.scrape_regularly(5).await;
-    assert_eq!(shard.folded_at, [20, 76]);
+    assert_eq!(shard.folded_at, [20]);
+
+    shard.list_series(None);
+    shard.scrape_regularly(5).await;
+    assert_eq!(shard.folded_at, [20, 160]);
 }
 
 #[tokio::test(start_paused = true)]
