@@ -1,5 +1,5 @@
-//! The code that a backup and a restore share: progress reports, a token-bucket rate limiter, and
-//! retries with exponential backoff.
+//! The code that a backup and a restore share: progress reports, the rate limit, and retries with
+//! exponential backoff.
 //!
 //! Invariants: all shards of a run share one rate limit, and a run does not speed up to compensate
 //! for a pause. Every step is retried for a bounded time after its last progress.
@@ -13,7 +13,10 @@ use std::{
 
 use quorate_client::{
     Client,
-    transport::backoff::{Backoff, Retries, TransferProgress},
+    transport::{
+        backoff::{Backoff, Retries, TransferProgress},
+        rate_limit::RateLimiter,
+    },
 };
 use quorate_memory::MutexExt;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -110,8 +113,7 @@ pub(crate) struct TransferRun {
 #[derive(Debug)]
 struct TransferRunState {
     progress: Progress,
-    /// The time at which the bytes transferred so far are within the rate limit.
-    throttled_until: Instant,
+    limiter: RateLimiter,
     /// How long a backup waits for the next shard that it cannot read.
     shard_patience: Duration,
 }
@@ -121,7 +123,7 @@ impl TransferRun {
         let progress = Progress { phase: Phase::Copying, done: 0, total: 0, bytes: 0 };
         let state = Mutex::new(TransferRunState {
             progress,
-            throttled_until: Instant::now(),
+            limiter: RateLimiter::new(MAX_BURST_TIME),
             shard_patience: transfer.patience,
         });
         Self { client: client.clone(), transfer: transfer.clone(), state }
@@ -150,13 +152,13 @@ impl TransferRun {
     pub(crate) async fn count_and_throttle(&self, bytes: usize) {
         self.report(|progress| progress.bytes += bytes as u64);
         let Some(rate) = self.transfer.rate else { return };
+
+        // The bytes have passed already, so the wait lasts until the next ones may begin.
         let due = {
-            let mut state = self.state.locked();
+            let limiter = &mut self.state.locked().limiter;
             let now = Instant::now();
-            state.throttled_until =
-                state.throttled_until.max(now.checked_sub(MAX_BURST_TIME).unwrap_or(now))
-                    + Duration::from_secs_f64(bytes as f64 / rate.get() as f64);
-            state.throttled_until
+            limiter.reserve(bytes, rate.get() as f64, now);
+            limiter.due(now)
         };
         sleep_until(due).await;
     }

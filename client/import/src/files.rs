@@ -61,8 +61,7 @@ impl InfluxFiles {
         data: impl Into<PathBuf>,
         wal: impl Into<PathBuf>,
     ) -> Result<Self, Error> {
-        let directories = Directories { meta: meta.into(), data: data.into(), wal: wal.into() };
-        Ok(Self::from_source(Source::open_directories(&directories)?))
+        Self::from_directories(meta.into(), data.into(), wal.into(), UnknownShards::LeaveOut)
     }
 
     /// Like [`Self::open`], but also reads the shards that no metadata knows, with the database and
@@ -84,8 +83,17 @@ impl InfluxFiles {
         data: impl Into<PathBuf>,
         wal: impl Into<PathBuf>,
     ) -> Result<Self, Error> {
-        let directories = Directories { meta: meta.into(), data: data.into(), wal: wal.into() };
-        Ok(Self::from_source(Source::open_directories_with(&directories, UnknownShards::Recover)?))
+        Self::from_directories(meta.into(), data.into(), wal.into(), UnknownShards::Recover)
+    }
+
+    fn from_directories(
+        meta: PathBuf,
+        data: PathBuf,
+        wal: PathBuf,
+        unknown: UnknownShards,
+    ) -> Result<Self, Error> {
+        let source = Source::open_directories_with(&Directories { meta, data, wal }, unknown)?;
+        Ok(Self::from_source(source))
     }
 
     /// Takes files that the caller has opened and examined.

@@ -33,7 +33,7 @@ pub async fn answer(pieces: Vec<Bytes>, mut each: impl FnMut(&dyn Debug)) -> Res
 /// The measurement of a series key, and the number of its tags.
 #[must_use]
 pub fn series_key(key: &[u8]) -> (Vec<u8>, usize) {
-    (key::measurement(key).into_owned(), key::ParsedTags::of(key).pairs.len())
+    (key::measurement(key), key::ParsedTags::of(key).pairs.len())
 }
 
 /// The host and the port of a URL.

@@ -45,7 +45,7 @@ pub use self::{
     keys::Keys,
     meta::{ContinuousQuery, Database, Grant, Group, Meta, Policy, Subscription, User},
     report::{Damage, Remark},
-    series::SeriesName,
+    series::{SeriesName, split_unescaped},
     set::{OpenSet, ShardSet},
     source::{Directories, Kind, Source, UnknownShards},
     unread::{PolicyName, Reason, Unread},

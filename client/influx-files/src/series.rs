@@ -41,9 +41,10 @@ impl SeriesName {
         let (measurement, mut rest) = split_unescaped(series, b',');
         let mut tags = Vec::new();
 
-        while !rest.is_empty() {
-            let (tag, later) = split_unescaped(rest, b',');
+        while let Some(text) = rest {
+            let (tag, later) = split_unescaped(text, b',');
             let (key, value) = split_unescaped(tag, b'=');
+            let value = value.unwrap_or_default();
             if !value.is_empty() {
                 tags.push((unescape(key, b", ="), unescape(value, b", =")));
             }
@@ -55,17 +56,19 @@ impl SeriesName {
 }
 
 /// Returns the bytes before and after the first `delimiter` that follows no backslash.
-fn split_unescaped(text: &[u8], delimiter: u8) -> (&[u8], &[u8]) {
+#[doc(hidden)]
+#[must_use]
+pub fn split_unescaped(text: &[u8], delimiter: u8) -> (&[u8], Option<&[u8]>) {
     let mut previous = 0;
 
     for (position, &byte) in text.iter().enumerate() {
         if byte == delimiter && previous != b'\\' {
-            return (&text[..position], &text[position + 1..]);
+            return (&text[..position], Some(&text[position + 1..]));
         }
         previous = byte;
     }
 
-    (text, &[])
+    (text, None)
 }
 
 fn unescape(text: &[u8], escaped: &[u8]) -> Vec<u8> {

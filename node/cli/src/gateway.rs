@@ -22,7 +22,7 @@ use crate::{
     files,
     http::{self, HealthSubject, MetricsServer},
     memory::MemoryAllowance,
-    node::{notify, print::print_gateway, settings},
+    node::{hosted::unprotected, notify, print::print_gateway, settings},
     output::{Output, announce},
     serving::ServingFlags,
     stop::StopDeadline,
@@ -293,15 +293,11 @@ async fn serve(
 
 fn refused(error: GatewayError) -> Fail {
     match error {
-        GatewayError::Unprotected(addr) => Fail::usage(format!(
-            "--listen {addr}: other machines reach this address, and without TLS anyone on the \
-             network path could read data and tokens"
-        ))
-        .help("add --tls-cert FILE --tls-key FILE")
-        .help("or add --plain to allow connections without TLS"),
-        GatewayError::Contradiction(why) => Fail::usage(why),
-        wrong @ GatewayError::Setting { .. } => Fail::usage(wrong),
-        other => Fail::failed(other),
+        GatewayError::Unprotected(addr) => unprotected("--listen", addr)
+            .help("add --tls-cert FILE --tls-key FILE")
+            .help("or add --plain to allow connections without TLS"),
+        GatewayError::Contradiction(_) | GatewayError::Setting { .. } => Fail::usage(error),
+        _ => Fail::failed(error),
     }
 }
 

@@ -13,7 +13,7 @@ use clap::ValueEnum;
 use quorate_client::{Client, Env};
 use quorate_protocol::{
     change::Change,
-    grant::{Access, ClientGrants, OTHERS},
+    grant::{Access, ClientGrants, DatabaseGrant, OTHERS},
     map::ClusterMap,
 };
 use serde_json::{Value, json};
@@ -102,15 +102,21 @@ async fn apply_changes(client: &Client, changes: Vec<Change>) -> Result<Vec<Clie
 
 /// An entry as `--json` shows it.
 fn describe(map: &ClusterMap, entry: &ClientGrants) -> Value {
-    let databases = entry.databases.iter().map(|grant| {
-        json!({"database": database(map, grant.database), "id": grant.database, "roles": roles(grant.access)})
-    });
     json!({
         "client": entry.client,
         "limited": true,
         "all_databases": roles(entry.all),
-        "databases": databases.collect::<Vec<_>>(),
+        "databases": describe_databases(map, &entry.databases),
     })
+}
+
+/// The rights of a client or a token in single databases, as `--json` shows them.
+pub(crate) fn describe_databases(map: &ClusterMap, grants: &[DatabaseGrant]) -> Value {
+    let describe_grant = |grant: &DatabaseGrant| {
+        let name = database(map, grant.database);
+        json!({"database": name, "id": grant.database, "roles": roles(grant.access)})
+    };
+    grants.iter().map(describe_grant).collect()
 }
 
 /// The names of the roles in this access.

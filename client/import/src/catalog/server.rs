@@ -302,7 +302,7 @@ async fn series(
     let mut series = SeriesByMeasurement::new();
     let add = |row: &AnswerRow| {
         let key = row.bytes(0)?;
-        series.entry(key::measurement(&key).into_owned()).or_default().push(key);
+        series.entry(key::measurement(&key)).or_default().push(key);
         Ok(())
     };
     show(influx, database, policy, "SERIES", add).await?;

@@ -5,6 +5,9 @@
 
 use std::borrow::Cow;
 
+use quorate_influx_files::split_unescaped;
+use quorate_protocol::point::key::{unescape_measurement, unescaped_tag};
+
 /// A name without its escapes.
 pub(crate) type UnescapedName<'a> = Cow<'a, [u8]>;
 
@@ -18,18 +21,18 @@ pub(crate) struct ParsedTags<'a> {
 
 impl<'a> ParsedTags<'a> {
     pub(crate) fn of(key: &'a [u8]) -> Self {
-        let mut rest = split_at_unescaped(key, b',').1;
+        let mut rest = split_unescaped(key, b',').1;
         let mut tags = Self { pairs: Vec::new(), is_ambiguous: false };
         while let Some(text) = rest {
-            let (name, after) = split_at_unescaped(text, b'=');
-            let (value, after) = split_at_unescaped(after.unwrap_or_default(), b',');
+            let (name, after) = split_unescaped(text, b'=');
+            let (value, after) = split_unescaped(after.unwrap_or_default(), b',');
 
             // An empty value or a stray separator shows that a final backslash was read as an
             // escape.
             tags.is_ambiguous |= value.is_empty()
-                || split_at_unescaped(name, b',').1.or(split_at_unescaped(value, b'=').1).is_some();
+                || split_unescaped(name, b',').1.or(split_unescaped(value, b'=').1).is_some();
             if !value.is_empty() {
-                tags.pairs.push((unescape(name, b",= "), unescape(value, b",= ")));
+                tags.pairs.push((unescaped_tag(name), unescaped_tag(value)));
             }
             rest = after;
         }
@@ -42,27 +45,8 @@ impl<'a> ParsedTags<'a> {
     }
 }
 
-pub(crate) fn measurement(key: &[u8]) -> UnescapedName<'_> {
-    unescape(split_at_unescaped(key, b',').0, b", ")
-}
-
-/// The text before the first separator that is not escaped, and the text after it.
-fn split_at_unescaped(text: &[u8], separator: u8) -> (&[u8], Option<&[u8]>) {
-    let is_separator = |at: &usize| text[*at] == separator && !text[..*at].ends_with(b"\\");
-    match (0..text.len()).find(is_separator) {
-        Some(at) => (&text[..at], Some(&text[at + 1..])),
-        None => (text, None),
-    }
-}
-
-fn unescape<'a>(text: &'a [u8], escaped: &[u8]) -> UnescapedName<'a> {
-    if !text.contains(&b'\\') {
-        return Cow::Borrowed(text);
-    }
-    let is_escape = |at: usize| {
-        text[at] == b'\\' && text.get(at + 1).is_some_and(|next| escaped.contains(next))
-    };
-    Cow::Owned((0..text.len()).filter(|at| !is_escape(*at)).map(|at| text[at]).collect())
+pub(crate) fn measurement(key: &[u8]) -> Vec<u8> {
+    unescape_measurement(split_unescaped(key, b',').0)
 }
 
 #[cfg(test)]

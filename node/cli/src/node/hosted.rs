@@ -142,14 +142,19 @@ pub(crate) fn local_address(listener: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, listener.port())
 }
 
+/// The refusal of an address that `flag` gives to a gateway without TLS.
+pub(crate) fn unprotected(flag: &str, addr: SocketAddr) -> Fail {
+    Fail::usage(format!(
+        "{flag} {addr}: other machines reach this address, and without TLS anyone on the network \
+         path could read data and tokens"
+    ))
+}
+
 fn refused(error: GatewayError) -> Fail {
     match error {
-        GatewayError::Unprotected(addr) => Fail::usage(format!(
-            "--gateway {addr}: other machines reach this address, and without TLS anyone on the \
-             network path could read data and tokens"
-        ))
-        .help("set gateway_settings.tls_cert in the configuration file")
-        .help("or set gateway_settings.plain = true to allow connections without TLS"),
+        GatewayError::Unprotected(addr) => unprotected("--gateway", addr)
+            .help("set gateway_settings.tls_cert in the configuration file")
+            .help("or set gateway_settings.plain = true to allow connections without TLS"),
         GatewayError::Contradiction(why) => Fail::usage(format!("gateway_settings: {why}")),
         wrong @ GatewayError::Setting { .. } => Fail::usage(format!("gateway_settings.{wrong}")),
         other => Fail::failed(format!("gateway: {other}")),

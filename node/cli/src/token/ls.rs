@@ -8,7 +8,7 @@ use super::LIST_TIMEOUT;
 use crate::{
     connect::ConnectFlags,
     fail::Fail,
-    grants::{database, roles},
+    grants::{database, describe_databases, roles},
     output::Output,
     table::Table,
     time::format_time,
@@ -84,15 +84,12 @@ fn rows(map: &ClusterMap, token: &Token) -> Vec<(String, String)> {
 }
 
 fn describe(map: &ClusterMap, token: &Token) -> Value {
-    let databases = token.databases.iter().map(|grant| {
-        json!({"database": database(map, grant.database), "id": grant.database, "roles": roles(grant.access)})
-    });
     json!({
         "name": token.name,
         "created_ns": token.at_ns,
         "admin": token.admin,
         "all_databases": roles(token.all),
-        "databases": databases.collect::<Vec<_>>(),
+        "databases": describe_databases(map, &token.databases),
     })
 }
 

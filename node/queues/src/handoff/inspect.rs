@@ -18,7 +18,7 @@ use super::outcome::{QuarantineReason, Terminal};
 use super::quarantine::{self, QuarantineCursor, QuarantineItem, Quarantined};
 use super::queue::{ANY_ACK, Cursor, HintQueue, HintSegment};
 use super::{Handoff, HandoffError};
-use crate::disk::Disk;
+use crate::disk::{Disk, Open};
 use crate::executor::Executor;
 use crate::segment::{Found, Reader, Record, RecordMeta, header};
 
@@ -221,7 +221,7 @@ impl HintQueue {
             && let Some((segment, end)) = self.next_pending_segment(at, until, page)
         {
             let number = segment.header.number;
-            let file = match self.open_to_read(disk, &segment) {
+            let file = match self.open(disk, &segment, Open::Read) {
                 Ok(file) => file,
                 Err(error) if self.is_gone(number, &error) => {
                     *at = position_after(number, end);

@@ -19,7 +19,7 @@ use super::{
     reading::hint_of,
 };
 use crate::{
-    disk::Disk,
+    disk::{Disk, Open},
     segment::{Found, Reader, RecordMeta, header},
 };
 
@@ -153,7 +153,7 @@ impl HintQueue {
         };
         let behind = Cursor { number: number + 1, offset: header::LENGTH, sequence: sequences_end };
 
-        let file = self.open(disk, &segment)?;
+        let file = self.open(disk, &segment, Open::Existing)?;
         let Cursor { offset, sequence, .. } = start;
         let mut reader = Reader::within(&*file, &segment.header, offset, segment.end, sequence);
         let mut bytes = 0;

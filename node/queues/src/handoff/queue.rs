@@ -222,7 +222,7 @@ impl HintQueue {
             }
             (segment, cursor)
         };
-        let file = self.open(disk, &segment).ok()?;
+        let file = self.open(disk, &segment, Open::Existing).ok()?;
         let Cursor { offset, sequence, .. } = cursor;
         let mut reader = Reader::within(&*file, &segment.header, offset, segment.end, sequence);
         Some(reader.header().ok()??.meta.stamp)
@@ -233,27 +233,16 @@ impl HintQueue {
         error.kind() == std::io::ErrorKind::NotFound && self.state().segment(number).is_none()
     }
 
-    /// The file of a segment, for readers that change nothing.
-    pub(super) fn open_to_read(
-        &self,
-        disk: &dyn Disk,
-        segment: &HintSegment,
-    ) -> std::io::Result<Arc<dyn DiskFile>> {
-        match &segment.file {
-            Some(file) => Ok(Arc::clone(file)),
-            None => disk.open(&self.path(segment.header.number), Open::Read),
-        }
-    }
-
-    /// The file of a segment, opened if it is not.
+    /// The file of a segment, which is opened in this `mode` unless it is open.
     pub(super) fn open(
         &self,
         disk: &dyn Disk,
         segment: &HintSegment,
+        mode: Open,
     ) -> std::io::Result<Arc<dyn DiskFile>> {
         match &segment.file {
             Some(file) => Ok(Arc::clone(file)),
-            None => disk.open(&self.path(segment.header.number), Open::Existing),
+            None => disk.open(&self.path(segment.header.number), mode),
         }
     }
 }

@@ -10,7 +10,7 @@ use super::HandoffError;
 use super::queue::{
     ANY_ACK, Cursor, HintQueue, HintRecord, HintSegment, RecordLocation, UnreadableHints,
 };
-use crate::disk::Disk;
+use crate::disk::{Disk, Open};
 use crate::segment::header;
 use crate::segment::{Damage, Found, Reader, Record, record};
 
@@ -137,7 +137,7 @@ impl HintQueue {
         let Some(segment) = self.state().segment(place.number).cloned() else {
             return Ok(None);
         };
-        let file = match self.open(disk, &segment) {
+        let file = match self.open(disk, &segment, Open::Existing) {
             // The hint was dropped meanwhile, with its whole segment.
             Err(error) if self.is_gone(place.number, &error) => return Ok(None),
             other => other?,
@@ -159,7 +159,7 @@ impl HintQueue {
                 continue;
             }
 
-            let file = match self.open(disk, &segment) {
+            let file = match self.open(disk, &segment, Open::Existing) {
                 Err(error) if self.is_gone(segment.header.number, &error) => continue,
                 other => other?,
             };

@@ -17,7 +17,7 @@ use super::log::{HandoffLog, QueueWriter};
 use super::outcome::{QuarantineReason, Terminal};
 use super::quarantine::{self, Quarantined};
 use super::queue::{HintSegment, RecordLocation};
-use crate::disk::{self, Disk};
+use crate::disk::{self, Disk, Open};
 use crate::handoff_error::refused;
 use crate::losses::Owner;
 use crate::segment::{Found, Reader, header, trailer};
@@ -126,7 +126,7 @@ impl HandoffLog {
             let segment = state.segment(one.number).cloned();
             drop(state);
             if let Some(segment) = segment.filter(|_| !one.bytes.is_empty()) {
-                let file = tail.queue.open(&*disk, &segment);
+                let file = tail.queue.open(&*disk, &segment, Open::Existing);
                 let bytes = file.and_then(|file| quarantine::raw(&*file, one.bytes.clone()));
                 let bytes = bytes.unwrap_or_else(|_| {
                     if let Some(segment) = tail.queue.state().segment_mut(one.number) {
@@ -271,7 +271,7 @@ impl QueueWriter {
             let target = self.queue.target;
             return Err(HandoffError::NotPending { target, sequence });
         };
-        let file = self.queue.open(disk, &segment)?;
+        let file = self.queue.open(disk, &segment, Open::Existing)?;
         let end = place.offset + place.length;
         let mut reader = Reader::within(&*file, &segment.header, place.offset, end, sequence.0);
         let bytes = match reader.next_found()? {
@@ -309,7 +309,7 @@ impl QueueWriter {
             position.and_then(|(number, offset)| Some((state.segment(number)?.clone(), offset)))
         };
         if let Some((segment, offset)) = place
-            && let Ok(file) = self.queue.open(disk, &segment)
+            && let Ok(file) = self.queue.open(disk, &segment, Open::Existing)
         {
             let _ = trailer::write(&*file, &segment.header, offset);
         }

@@ -20,6 +20,7 @@ use super::outcome::{QuarantineReason, Terminal};
 use super::quarantine::{self, QuarantineCursor, QuarantineItem, Quarantined};
 use super::queue::{ANY_ACK, HintSegment};
 use super::{Handoff, HandoffError};
+use crate::disk::Open;
 use crate::handoff_error::refused;
 use crate::segment::{Found, Reader, RecordMeta, header};
 
@@ -287,7 +288,7 @@ impl HandoffLog {
         }
 
         for segment in segments {
-            let file = tail.queue.open_to_read(&*self.disk, &segment)?;
+            let file = tail.queue.open(&*self.disk, &segment, Open::Read)?;
             let first = segment.header.first_sequence;
             let start = header::LENGTH;
             let mut reader = Reader::within(&*file, &segment.header, start, segment.end, first);

@@ -15,7 +15,7 @@ use quorate_protocol::{
 
 use super::Handoff;
 use super::queue::{HintQueue, HintSegment};
-use crate::disk::Disk;
+use crate::disk::{Disk, Open};
 use crate::segment::{Reader, header};
 
 /// The numbers of pending hints by target and shard. Hints of an unknown shard count for shard 0.
@@ -93,7 +93,7 @@ impl HintQueue {
         segment: &HintSegment,
         counts: &mut BTreeMap<ShardId, u64>,
     ) -> io::Result<()> {
-        let file = self.open_to_read(disk, segment)?;
+        let file = self.open(disk, segment, Open::Read)?;
         let first = segment.header.first_sequence;
         let mut reader =
             Reader::within(&*file, &segment.header, header::LENGTH, segment.end, first);

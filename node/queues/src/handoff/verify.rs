@@ -200,7 +200,7 @@ fn segments(
         at = segment.header.number;
         report_missing(queue, expected..segment.header.first_sequence, report);
         expected = until;
-        let file = match queue.open_to_read(disk, &segment) {
+        let file = match queue.open(disk, &segment, Open::Read) {
             Err(error) if queue.is_gone(at, &error) => continue,
             other => other?,
         };

@@ -10,7 +10,7 @@ use quorate_protocol::{batch::EncodedBatch, id::Version};
 
 use super::Handoff;
 use super::queue::{HintQueue, HintSegment};
-use crate::disk::Disk;
+use crate::disk::{Disk, Open};
 use crate::segment::{Found, Reader, header};
 
 impl Handoff {
@@ -38,7 +38,7 @@ impl HintQueue {
         let segments: Vec<HintSegment> = self.state().segments.iter().cloned().collect();
         let mut highest = known;
         for segment in segments.iter().rev() {
-            let file = self.open_to_read(disk, segment)?;
+            let file = self.open(disk, segment, Open::Read)?;
             let first = segment.header.first_sequence;
             let start = header::LENGTH;
             let end = segment.end;
