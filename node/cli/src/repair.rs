@@ -45,7 +45,7 @@ value for this command, so a copy with a damaged block is reported and never cou
 After Ctrl-C the nodes finish the repair by themselves.
 Exit code 1: some replicas could not be compared; each is listed with the reason.";
 
-/// Make the copies of shards equal: each owner fetches what it lacks
+/// Make the copies of shards equal: each replica fetches what it lacks
 #[derive(Args, Debug)]
 #[command(after_help = ABOUT)]
 pub(crate) struct RepairArgs {
