@@ -74,15 +74,19 @@ const fn attempts_of_op(rule: &Rule) -> &'static [Attempt] {
         Gather::OP => &[Attempt::Gather],
         ListUnion::OP => &[Attempt::ListUnion],
         Measure::OP => &[Attempt::Measure],
+
         // Each change has its own attempts.
         Propose::OP => &[],
+
         // This op needs a grant for all databases, and is tried apart.
         Hints::OP => &[],
+
         // These ops neither read nor change points.
         Ping::OP | ReadClock::OP | ReadVitals::OP | ReadTimes::OP | ReportLoss::OP => &[],
         HintFate::OP | MetaGet::OP | MetaWatch::OP | MetaSync::OP | Grants::OP | Tokens::OP => &[],
         ListDrops::OP | ListDefinitions::OP | CheckPassword::OP | Shards::OP | Status::OP => &[],
         Marks::OP | Survey::OP | ListMoves::OP | Probe::OP => &[],
+
         _ => panic!("an op that clients may send needs a case"),
     }
 }
@@ -101,6 +105,7 @@ const fn attempts_of_change(rule: &Rule) -> &'static [Attempt] {
 /// The attempts of each op, and then those of each change.
 const ATTEMPTS: [&[Attempt]; OPS.len() + CHANGES.len()] = {
     let mut attempts: [&[Attempt]; OPS.len() + CHANGES.len()] = [&[]; OPS.len() + CHANGES.len()];
+
     let mut at = 0;
     while at < attempts.len() {
         attempts[at] = match at.checked_sub(OPS.len()) {
@@ -109,6 +114,7 @@ const ATTEMPTS: [&[Attempt]; OPS.len() + CHANGES.len()] = {
         };
         at += 1;
     }
+
     attempts
 };
 
@@ -139,15 +145,18 @@ impl Attempt {
     ) -> Option<Code> {
         let node = connection.node();
         let meta_index = map.index;
+        let none = Bytes::new();
+
         let shards: Vec<ShardId> = listed.iter().map(|name| shard(map, name)).collect();
         let with_epochs: Vec<_> = shards.iter().map(|shard| (*shard, None)).collect();
         let shard = shard(map, database);
-        let none = Bytes::new();
 
         let (write, batch) = raw::encode(map, database, &[sample(0, 1)], Version(1 << 60));
+
         let place = map.database_named(database).unwrap();
         let policy = place.default_policy;
         let groups = Change::CreateGroups { policy, times: vec![0] };
+
         let field =
             NewField { measurement: "m".into(), field: "f".into(), kind: FieldType::Boolean };
         let fields = vec![field];
@@ -159,8 +168,10 @@ impl Attempt {
                 ask(connection, &hint, batch).await
             }
             Self::Mark => ask(connection, &Mark { shard, owner: node, from: 0, to: 1 }, none).await,
+
             Self::Scan => ask(connection, &scan(shard, meta_index), none).await,
             Self::Aggregate => ask(connection, &aggregate(shard, meta_index), none).await,
+
             Self::Digest => {
                 let up_to = Version(u64::MAX);
                 let digest = Digest { shard, meta_index, from: 0, to: 1, bucket: 0, up_to };
@@ -169,9 +180,11 @@ impl Attempt {
             Self::Recheck => {
                 ask(connection, &Recheck { shard, meta_index, from: 0, to: 1 }, none).await
             }
+
             Self::Select => ask(connection, &select(shard, meta_index), none).await,
             Self::List => ask(connection, &list(shard, meta_index), none).await,
             Self::Follow => follow(connection, meta_index, &shards).await,
+
             Self::Gather => {
                 let question =
                     Question::Outline { measurement: None, from: 0, to: 1, digest: false };
@@ -181,12 +194,14 @@ impl Attempt {
             Self::ListUnion => {
                 let List { measurement, condition, listed, after, limit, .. } =
                     list(shard, meta_index);
+
                 let shards = with_epochs;
                 let union =
                     ListUnion { meta_index, shards, measurement, condition, listed, after, limit };
                 ask(connection, &union, none).await
             }
             Self::Measure => ask(connection, &Measure { meta_index, shards }, none).await,
+
             Self::Groups => propose(connection, meta_index, groups).await,
             Self::ForwardedGroups => {
                 // A node that does not lead refuses to forward a change a second time.
@@ -198,6 +213,7 @@ impl Attempt {
                 let groups = vec![GrownGroup { time: 0, weeks_before: 0, weeks_after: 0 }];
                 propose(connection, meta_index, Change::CreateGrownGroups { policy, groups }).await
             }
+
             Self::Fields => {
                 let change = Change::RegisterFields { database: place.id, fields };
                 propose(connection, meta_index, change).await

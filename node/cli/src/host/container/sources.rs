@@ -58,7 +58,11 @@ impl SettingSources {
         };
         let file_error = file.as_ref().err().cloned();
 
-        let (layers, memory) = if let (Err(_), VolumeHistory::Followed(last)) = (&file, history) {
+        let fallback = match history {
+            VolumeHistory::Followed(last) if file_error.is_some() => Some(last),
+            _ => None,
+        };
+        let (layers, memory) = if let Some(last) = fallback {
             let mut memory = last.clone();
             memory.add_variables(&variables);
             (vec![variables, last.variables.clone(), last.file.clone()], Some(memory))
