@@ -144,31 +144,27 @@ impl EncodedBatch {
         &self,
         keys: &mut DecodedKeys,
     ) -> Result<Vec<ListedMeasurement>, DecodeError> {
-        let mut measurements = Vec::new();
-        self.walk(|block, budget| {
-            let (measurement, extent) = measurement::decode(&self.bytes, block, budget, keys)?;
-            measurements.push(measurement);
-            Ok::<_, DecodeError>(extent)
-        })?;
-        Ok(measurements)
+        self.walk(|block, budget| measurement::decode(&self.bytes, block, budget, keys))
     }
 
-    /// Calls `read` for every measurement, and checks the total rows and time range against the
-    /// header.
-    fn walk<'a, E: From<DecodeError>>(
+    /// Calls `read` for every measurement, checks the total rows and time range against the header,
+    /// and returns the results of `read`.
+    fn walk<'a, T, E: From<DecodeError>>(
         &'a self,
-        mut read: impl FnMut(&'a [u8], &mut DecodeBudget) -> Result<MeasurementExtent<'a>, E>,
-    ) -> Result<(), E> {
+        mut read: impl FnMut(&'a [u8], &mut DecodeBudget) -> Result<(T, MeasurementExtent<'a>), E>,
+    ) -> Result<Vec<T>, E> {
         let mut reader = Reader::new(self.bytes.get(HEADER_LEN..).unwrap_or_default());
         let mut budget = DecodeBudget::new(self.header.rows as usize);
         let count = reader.count_check(self.header.measurements as usize, 4)?;
 
+        let mut results = Vec::new();
         let mut rows = 0;
         let mut range = (i64::MAX, i64::MIN);
         let mut names = Vec::with_capacity(count);
         for _ in 0..count {
             let len = reader.u32()? as usize;
-            let extent = read(reader.take(len)?, &mut budget)?;
+            let (result, extent) = read(reader.take(len)?, &mut budget)?;
+            results.push(result);
             rows += extent.rows;
             range = (range.0.min(extent.range.0), range.1.max(extent.range.1));
             // Names are long and often share a prefix, so sorting by hash first finds duplicates
@@ -187,7 +183,7 @@ impl EncodedBatch {
         if names.windows(2).any(|two| two[0] == two[1]) {
             return Err(DecodeError::Invalid("a measurement occurs twice").into());
         }
-        Ok(())
+        Ok(results)
     }
 }
 

@@ -97,7 +97,10 @@ impl EncodedBatch {
         let cursor = home.map(|(home, schema)| (home, SchemaCursor::new(schema)));
         let home = cursor.as_ref().map(|(home, cursor)| (*home, cursor));
         let mut buffers = PartCheckBuffers::default();
-        self.walk(|block, budget| measurement(block, budget, home, known, &mut buffers))
+        self.walk(|block, budget| {
+            measurement(block, budget, home, known, &mut buffers).map(|extent| ((), extent))
+        })?;
+        Ok(())
     }
 }
 

@@ -138,13 +138,7 @@ impl EncodedBatch {
         &self,
         keys: &mut DecodedKeys,
     ) -> Result<Vec<LazyMeasurement>, DecodeError> {
-        let mut measurements = Vec::new();
-        self.walk(|block, budget| {
-            let (measurement, extent) = read(&self.bytes, block, budget, keys)?;
-            measurements.push(measurement);
-            Ok::<_, DecodeError>(extent)
-        })?;
-        Ok(measurements)
+        self.walk(|block, budget| read(&self.bytes, block, budget, keys))
     }
 
     /// Returns the part's measurements with only their times decoded. Unlike in
@@ -185,7 +179,7 @@ impl EncodedBatch {
                 let times = std::mem::take(&mut times);
                 measurements.push(read_columns(&self.bytes, reader, columns, series, times)?);
             }
-            Ok::<_, DecodeError>(extent)
+            Ok::<_, DecodeError>(((), extent))
         })?;
         Ok((measurements, samples))
     }
