@@ -5,6 +5,8 @@
 //! so a request sees a single version of the map throughout.
 
 pub(crate) mod quorums;
+#[cfg(test)]
+pub(crate) mod testing;
 
 use std::{
     collections::HashMap,

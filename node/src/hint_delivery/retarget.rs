@@ -164,12 +164,13 @@ mod tests {
     use quorate_protocol::{
         batch::{Batch, PartHeader, Selection, encode_part},
         id::{FieldId, MetaIndex, Sequence},
-        map::{ClusterMap, Database, Group, Node, NodeState, Policy, Shard},
+        map::{ClusterMap, Node, NodeState, Shard},
         point::Point,
     };
 
     use super::*;
     use crate::routing::RoutingTable;
+    use crate::routing::testing::map_of_shards;
 
     const SHARD: ShardId = ShardId(4);
     const TARGET: NodeId = NodeId(3);
@@ -192,34 +193,11 @@ mod tests {
         let owners = owners.map(|owners| owners.iter().copied().map(NodeId).collect());
         let shard = owners.map(|owners| Shard { id: SHARD, epoch: Default::default(), owners });
         let shards = shard.into_iter().collect();
-        let group = Group { id: Default::default(), start: 0, end: 10, shards, truncation: None };
-
-        let policy = Policy {
-            id: Default::default(),
-            name: "p".to_owned(),
-            duration: 0,
-            group_duration: 10,
-            replication: 2,
-            groups: vec![group.into()],
-            deleted: Vec::new(),
-        };
-        let database = Database {
-            id: Default::default(),
-            name: "d".to_owned(),
-            default_policy: policy.id,
-            policies: vec![policy.into()],
-            measurements: Vec::new(),
-        };
 
         let name = "n3".to_owned();
         let addr = String::new();
         let node = Node { id: TARGET, name, addr, zone: None, state, instance: 1 };
-        let map = ClusterMap {
-            index: MetaIndex(5),
-            nodes: vec![node],
-            databases: vec![database.into()],
-            ..ClusterMap::default()
-        };
+        let map = ClusterMap { index: MetaIndex(5), nodes: vec![node], ..map_of_shards(shards, 2) };
 
         let routing = RoutingTable::new(NodeId(1));
         routing.install(Arc::new(map));

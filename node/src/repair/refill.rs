@@ -251,12 +251,13 @@ mod tests {
     use std::sync::Arc;
 
     use quorate_protocol::{
-        id::{DatabaseId, Epoch, GroupId, PolicyId},
-        map::{Database, Group, Node, NodeState, NotWhole, Policy},
+        id::Epoch,
+        map::{Node, NodeState, NotWhole},
     };
     use tokio::time::advance;
 
     use super::*;
+    use crate::routing::testing::map_of_shards;
 
     /// A map whose shard 7 is on the nodes a, b and c, of which these ids lack their data.
     fn map(lacking: &[u64]) -> ClusterMap {
@@ -270,31 +271,11 @@ mod tests {
         };
 
         let shard = Shard { id: ShardId(7), epoch: Epoch(1), owners: [1, 2, 3].map(NodeId).into() };
-        let group =
-            Group { id: GroupId(1), start: 0, end: 1, shards: vec![shard], truncation: None };
-        let policy = Policy {
-            id: PolicyId(1),
-            name: "default".to_owned(),
-            duration: 0,
-            group_duration: 1,
-            replication: 3,
-            groups: vec![Arc::new(group)],
-            deleted: Vec::new(),
-        };
-        let database = Database {
-            id: DatabaseId(1),
-            name: "db".to_owned(),
-            default_policy: PolicyId(1),
-            policies: vec![Arc::new(policy)],
-            measurements: Vec::new(),
-        };
-
         let lacking = lacking.iter().copied().map(NodeId).collect();
         ClusterMap {
             nodes: (1..).zip(["a", "b", "c"]).map(node).collect(),
-            databases: vec![Arc::new(database)],
             not_whole: vec![Arc::new(NotWhole { shard: ShardId(7), lacking, gone: 0 })],
-            ..ClusterMap::default()
+            ..map_of_shards(vec![shard], 3)
         }
     }
 

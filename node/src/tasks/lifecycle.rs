@@ -116,11 +116,12 @@ fn groups_to_precreate(
 #[cfg(test)]
 mod tests {
     use quorate_protocol::{
-        id::{DatabaseId, Epoch, GroupId},
-        map::{Database, Group, Shard},
+        id::{Epoch, GroupId},
+        map::{Group, Shard},
     };
 
     use super::*;
+    use crate::routing::testing::map_of_policy;
 
     const HOUR: i64 = 3_600_000_000_000;
 
@@ -137,7 +138,7 @@ mod tests {
             truncation: None,
         });
 
-        let policy = Policy {
+        map_of_policy(Policy {
             id: PolicyId(7),
             name: "p".to_owned(),
             duration,
@@ -145,16 +146,7 @@ mod tests {
             replication: 2,
             groups: groups.map(Into::into).collect(),
             deleted: Vec::new(),
-        };
-
-        let database = Database {
-            id: DatabaseId(1),
-            name: "d".to_owned(),
-            default_policy: policy.id,
-            policies: vec![policy.into()],
-            measurements: Vec::new(),
-        };
-        ClusterMap { databases: vec![database.into()], ..ClusterMap::default() }
+        })
     }
 
     #[test]

@@ -46,13 +46,13 @@ mod tests {
 
     use quorate_protocol::{
         batch::{Batch, PartHeader, Selection, encode_part},
-        id::{DatabaseId, Epoch, FieldId, GroupId, MetaIndex, PolicyId, Sequence, ShardId},
-        map::{ClusterMap, Database, Group, NotWhole, Policy, Shard},
+        id::{Epoch, FieldId, MetaIndex, Sequence, ShardId},
+        map::{ClusterMap, NotWhole, Shard},
         point::Point,
     };
 
     use super::*;
-    use crate::routing::RoutingTable;
+    use crate::routing::{RoutingTable, testing::map_of_shards};
 
     const SHARD: ShardId = ShardId(4);
     const TARGET: NodeId = NodeId(1);
@@ -80,30 +80,11 @@ mod tests {
     impl Scene {
         fn map(self) -> ClusterMap {
             let shards = vec![Shard { id: SHARD, epoch: self.epoch, owners: self.owners.to_vec() }];
-            let group = Group { id: GroupId(1), start: 0, end: 10, shards, truncation: None };
-            let policy = Policy {
-                id: PolicyId(1),
-                name: "p".to_owned(),
-                duration: 0,
-                group_duration: 10,
-                replication: 2,
-                groups: vec![group.into()],
-                deleted: Vec::new(),
-            };
-            let database = Database {
-                id: DatabaseId(1),
-                name: "d".to_owned(),
-                default_policy: policy.id,
-                policies: vec![policy.into()],
-                measurements: Vec::new(),
-            };
-
             let not_whole = NotWhole { shard: SHARD, lacking: self.lacking.to_vec(), gone: 0 };
             ClusterMap {
                 index: MetaIndex(1),
-                databases: vec![database.into()],
                 not_whole: vec![not_whole.into()],
-                ..ClusterMap::default()
+                ..map_of_shards(shards, 2)
             }
         }
 
