@@ -2,7 +2,7 @@
 //! the known cases, and [`sequences`] draws others.
 
 mod full_queues;
-mod operator;
+pub(super) mod operator;
 mod sequences;
 
 use std::time::Duration;
@@ -295,6 +295,33 @@ fn neither_votes_nor_the_removal_of_another_node_end_a_drain_silently() {
         assert_eq!(operator.client.map().active_nodes().count(), 1);
         operator.cluster.finish().await;
     });
+}
+
+#[test]
+fn a_refused_leave_offers_no_force_that_the_voters_would_refuse() {
+    // A shard of three copies would lose its quorum, and one of two its last replica that is up.
+    for (copies, advice) in [(3, "node-ctl remove n3 --yes"), (2, "status")] {
+        simulated(async {
+            let mut operator = Operator::start(3, 8).await;
+            operator.must("db drop db").await;
+            operator.create("kept", copies).await;
+            let all = lines(&operator, "kept").await;
+            operator.cluster.stop(NodeId(3)).await;
+
+            let refusal = operator.type_in("node-ctl leave n2 --timeout 1s").await.unwrap_err();
+            assert!(!refusal.contains("--yes leaves"), "{refusal}");
+            assert_eq!(commands(&refusal), [advice], "{refusal}");
+            operator.must(advice).await;
+            if copies == 2 {
+                operator.cluster.restart(NodeId(3)).await;
+                operator.must("status --wait healthy").await;
+            }
+            operator.must("node-ctl leave n2").await;
+            operator.cluster.retire(NodeId(2)).await;
+            assert_eq!(lines(&operator, "kept").await, all);
+            operator.cluster.finish().await;
+        });
+    }
 }
 
 #[test]

@@ -23,6 +23,8 @@ use quorate_tests::harness::{
 };
 use tokio::time::sleep;
 
+use super::dead_ends::operator::Operator;
+
 const PAST: i64 = EPOCH - 30 * 86_400_000_000_000;
 const TEXT: &str = "in a block";
 
@@ -180,6 +182,36 @@ fn a_node_leaves_only_after_the_other_copy_is_repaired() {
         }
         scene.cluster.retire(node).await;
         scene.ends_with(1).await;
+    });
+}
+
+#[test]
+fn the_command_leave_verifies_the_other_copies_although_a_member_is_down() {
+    simulated(async {
+        let mut scene = Scene::begin(4, PAST, 4806).await;
+        scene.cluster.stop(NodeId(4)).await;
+        let damaged = [NodeId(1), NodeId(3)];
+        for node in damaged {
+            scene.rot(node);
+        }
+
+        let Scene { cluster, client, shard, written } = scene;
+        let mut operator = Operator::at(cluster, client);
+        let refusal = operator.type_in("node-ctl leave n2").await.unwrap_err();
+        assert!(refusal.contains("is damaged, and must be repaired first"), "{refusal}");
+        assert!(operator.member("n2").is_some());
+
+        // The repair needs the member that is down.
+        operator.cluster.restart(NodeId(4)).await;
+        operator.cluster.wait_up(&operator.client, &operator.cluster.ids()).await;
+        operator.must("node-ctl leave n2").await;
+        operator.cluster.retire(NodeId(2)).await;
+        for node in damaged {
+            let verified = operator.client.shard_verify(shard, node, TIME_LIMIT).await.unwrap();
+            assert_eq!(verified.found, 0);
+            assert_eq!(export(&operator.client, "db", Some(node)).await.unwrap(), written);
+        }
+        operator.cluster.finish().await;
     });
 }
 

@@ -132,6 +132,7 @@ fn a_node_leaves_although_no_other_has_space_for_its_hints() {
         // The shards that n4 shares with n3 have their quorum only with n4.
         let why = operator.type_in("node-ctl leave n4 --timeout 10s").await.unwrap_err();
         assert!(why.contains("no quorum without n4, because node n3 is down"), "{why}");
+        assert!(why.contains("--yes leaves anyway"), "{why}");
 
         operator.must("node-ctl leave n4 --timeout 10s --yes").await;
         operator.cluster.crash(FOUR, Keep::Synced);

@@ -51,14 +51,19 @@ impl Operator {
     pub async fn start_with(plan: Plan, seed: u64) -> Self {
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
+        let operator = Self::at(cluster, client);
+        operator.create("db", 3).await;
+        operator
+    }
+
+    /// An operator at a cluster that the test has set up.
+    pub fn at(cluster: Cluster, client: Client) -> Self {
         let dir = TempDir::new().unwrap();
         let roles = [Role::Admin].into_iter().collect();
         let now = UnixTime::now();
         let authority = cluster.authority();
         let certs = authority.issue_client(dir.path(), "operator", roles, now, Existing::Refuse);
-        let operator = Self { cluster, client, certs: certs.unwrap(), dir };
-        operator.create("db", 3).await;
-        operator
+        Self { cluster, client, certs: certs.unwrap(), dir }
     }
 
     pub async fn create(&self, database: &str, copies: u32) {

@@ -19,6 +19,7 @@ use quorate_protocol::{
     change::Change,
     code::{Class, Code},
     id::{NodeId, ShardId},
+    message::RaftRole,
     shell,
 };
 use quorate_status::STATUS_TIMEOUT;
@@ -188,7 +189,8 @@ async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), S
     })
 }
 
-/// Refuses if a shard has its quorum only with this node, because another of its owners is down.
+/// Refuses if this node is a shard's last owner that is up, or if the shard has its quorum only
+/// with this node.
 async fn check_quorums_remain(client: &Client, node: NodeId) -> Result<(), Fail> {
     let members = client.admin().cluster_status(STATUS_TIMEOUT).await?.members;
     let is_up = |owner: &&NodeId| members.iter().any(|(id, answer)| id == *owner && answer.is_ok());
@@ -198,33 +200,52 @@ async fn check_quorums_remain(client: &Client, node: NodeId) -> Result<(), Fail>
             && up >= Level::Quorum.required(owners.len())
             && up <= Level::Quorum.required(owners.len() - 1)
     };
+    let is_last = |owners: &[NodeId]| owners.iter().filter(is_up).eq([&node]);
 
     let map = client.map();
+    let name = map.name_of(node);
     let needing: Vec<_> =
         map.shards().map(|place| &place.shard.owners).filter(needs_node).collect();
-    let Some(down) = needing.iter().copied().flatten().find(|owner| !is_up(owner)) else {
+    let refusal = if let Some(place) = map.shards().find(|place| is_last(&place.shard.owners)) {
+        Fail::failed(format!(
+            "{name} may be the only node that has some points of shard {}: no other replica of \
+             the shard is up",
+            place.shard.id
+        ))
+        .help("start the shard's other replicas, which 'quorate status' shows")
+    } else if let Some(down) = needing.iter().copied().flatten().find(|owner| !is_up(owner)) {
+        let down = map.name_of(*down);
+        Fail::failed(format!(
+            "{} would have no quorum without {name}, because node {down} is down",
+            count(needing.len(), "shard", "shards"),
+        ))
+        .help(format!(
+            "start {down}, or remove it first with 'quorate node-ctl remove {}'",
+            shell::arguments(&[&down], "--yes")
+        ))
+    } else {
         return Ok(());
     };
 
-    let down = map.name_of(*down);
-    Err(Fail::failed(format!(
-        "{} would have no quorum without {}, because node {down} is down",
-        count(needing.len(), "shard", "shards"),
-        map.name_of(node)
-    ))
-    .help(format!(
-        "start {down}, or remove it first with 'quorate node-ctl remove {}'",
-        shell::arguments(&[&down], "--yes")
-    ))
-    .help("--yes leaves anyway"))
+    // Even --yes needs a majority of the voters that stay. A member that is down may be a voter.
+    let mut voters_up = 0;
+    let mut voters_down = 0;
+    for (id, answer) in &members {
+        match answer {
+            Ok(answer) if *id == node || answer.status.role == RaftRole::Learner => {}
+            Ok(_) => voters_up += 1,
+            Err(_) => voters_down += 1,
+        }
+    }
+    Err(if voters_up > voters_down { refusal.help("--yes leaves anyway") } else { refusal })
 }
 
-/// Does the copying from here if a member may be too old to do it. Returns whether it did.
+/// Does the copying from here if a running member is too old to do it. Returns whether it did.
 async fn spread_on_released_nodes(client: &Client, node: NodeId, name: &str) -> Result<bool, Fail> {
     let members = client.admin().cluster_status(STATUS_TIMEOUT).await?.members;
     let up = || members.iter().filter_map(|(id, answer)| Some((*id, answer.as_ref().ok()?)));
-    // Only nodes of protocol 1.3 and later report comparisons. A member that is down may be older.
-    if up().filter(|(_, answer)| answer.comparisons.is_some()).count() == members.len() {
+    // Only nodes of protocol 1.3 and later report comparisons.
+    if up().all(|(_, answer)| answer.comparisons.is_some()) {
         return Ok(false);
     }
     released::spread(client, node, name, &up().map(|(id, _)| id).collect()).await?;
