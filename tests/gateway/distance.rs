@@ -14,7 +14,10 @@ use quorate_tests::harness::{
     net::Link,
     observe::{create_database, export, wait_until},
 };
-use tokio::{task::JoinSet, time::Instant};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 
 use super::{
     encoded::{field, fixed},
@@ -100,6 +103,34 @@ fn a_refusal_says_whether_its_points_may_be_stored() {
         cluster.wait_up(&client, &cluster.ids()).await;
         let lines = export(&client, "metrics", Some(NodeId(1))).await.unwrap();
         assert_eq!(lines, "m v=1 1\nm v=2 2\n");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn concurrent_writes_of_new_fields_learn_that_the_majority_is_missing() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 3504).await;
+        let client = cluster.client().await;
+        create_database(&client, "metrics", 3).await;
+        let gateway = gateway(&client, GatewayConfig::default()).await;
+        let addr = gateway.addr();
+        let write = move |field: u64| async move {
+            sleep(Duration::from_millis(30 * field)).await;
+            let request = Request::new("POST /write?db=metrics").body(format!("m v{field}=1 1"));
+            ask(addr, &request).await.unwrap()
+        };
+        assert_eq!(write(0).await.status, 204);
+
+        for node in [NodeId(2), NodeId(3)] {
+            cluster.stop(node).await;
+        }
+        sleep(Duration::from_secs(10)).await;
+        let writes: JoinSet<Answer> = (1..=24).map(write).collect();
+        for answer in writes.join_all().await {
+            let text = answer.text();
+            assert!(answer.status == 503 && text.contains("more than half of the nodes"), "{text}");
+        }
         cluster.finish().await;
     });
 }

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::{
     distance::{gateway, one_node},
-    encoded::{field, snappy},
+    encoded::{field, sample, snappy},
     http::{Request, ask},
 };
 
@@ -92,6 +92,38 @@ fn each_way_to_write_names_the_database_the_sender_and_the_reason() {
         assert_eq!(status(post("/write?db=metrics", "farewell")).await, 400);
         gateway.stop().await;
         assert!(notices(&client, KIND).await.contains("farewell"));
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_sender_that_falls_back_to_another_format_leaves_no_notice() {
+    simulated(async {
+        let (cluster, client) = one_node(7712).await;
+        let gateway = gateway(&client, GatewayConfig::default()).await;
+        let body = snappy(&sample(&[("__name__", "up")], 1_f64.to_bits(), 1));
+        let send = async |agent: &str, encoding: &str| {
+            let request = post("/api/v1/write?db=metrics", body.clone())
+                .header("User-Agent", agent)
+                .header("Content-Encoding", encoding);
+            ask(gateway.addr(), &request).await.unwrap().status
+        };
+        let has_notice = async || {
+            sleep(Duration::from_secs(5)).await;
+            notices(&client, KIND).await.contains("snappy")
+        };
+
+        assert_eq!(send("vmagent", "zstd").await, 415);
+        assert_eq!(send("vmagent", "snappy").await, 204);
+        assert!(!has_notice().await);
+
+        // Another program at the same address makes up for nothing.
+        assert_eq!(send("vmagent", "zstd").await, 415);
+        assert_eq!(send("Prometheus", "snappy").await, 204);
+        assert!(has_notice().await);
+
+        assert_eq!(send("vmagent", "snappy").await, 204);
+        assert!(!has_notice().await);
         cluster.finish().await;
     });
 }

@@ -17,6 +17,8 @@ pub(crate) enum RefusalCause {
     Malformed,
     /// The data is valid, but of a kind that is not stored.
     Unsupported,
+    /// The encoding or the content type is unknown. The sender may try another.
+    UnknownFormat,
     TypeConflict,
     /// The point is older than the retention of its policy.
     Expired,
@@ -54,7 +56,7 @@ impl RefusalCause {
             StatusCode::FORBIDDEN => Self::Forbidden,
             StatusCode::NOT_FOUND => Self::NotFound,
             StatusCode::PAYLOAD_TOO_LARGE => Self::Limit,
-            StatusCode::UNSUPPORTED_MEDIA_TYPE => Self::Unsupported,
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => Self::UnknownFormat,
             _ => Self::Malformed,
         }
     }
@@ -63,7 +65,7 @@ impl RefusalCause {
     pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Malformed => "malformed",
-            Self::Unsupported => "unsupported",
+            Self::Unsupported | Self::UnknownFormat => "unsupported",
             Self::TypeConflict => "type_conflict",
             Self::Expired => "expired",
             Self::FutureTime => "future_time",

@@ -147,11 +147,13 @@ async fn handle_endpoint(
     };
     let mut answer = result.unwrap_or_else(|refusal| refusal_answer(endpoint, headers, &refusal));
 
-    if let (Some(origin), Some(losses)) = (&origin, answer.extensions().get::<RefusalTallies>()) {
-        shared.refusals.note(origin, losses);
+    let status = answer.status();
+    match (&origin, answer.extensions().get::<RefusalTallies>()) {
+        (Some(origin), Some(losses)) => shared.refusals.note(origin, losses),
+        (Some(origin), None) if status.is_success() => shared.refusals.note_success(origin),
+        _ => {}
     }
 
-    let status = answer.status();
     if status == StatusCode::UNAUTHORIZED && access::is_browser(&head.method, headers) {
         answer::avoid_dialog(&mut answer);
     }

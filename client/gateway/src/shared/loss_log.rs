@@ -55,6 +55,8 @@ struct LossLogEntry<W: LossWording> {
     /// When the last log line was written, and the number of losses since then.
     logged_at: Instant,
     unlogged_losses: u64,
+    /// Whether the latest loss was made up for, which ends the notice.
+    is_withdrawn: bool,
 }
 
 /// The recent losses of one way of writing.
@@ -83,6 +85,7 @@ impl<W: LossWording> LossLog<W> {
         if let Some(entry) = entries.iter_mut().find(|entry| entry.latest.kind == latest.kind) {
             entry.latest = latest;
             entry.at = at;
+            entry.is_withdrawn = false;
             entry.total += count;
             entry.unlogged_losses += count;
             return;
@@ -96,7 +99,15 @@ impl<W: LossWording> LossLog<W> {
             total: count,
             logged_at: at,
             unlogged_losses: 0,
+            is_withdrawn: false,
         });
+    }
+
+    /// Ends the notices whose latest loss matches, until the next loss of their kind.
+    pub(crate) fn withdraw(&self, matches: impl Fn(&LatestLoss<W>) -> bool) {
+        for entry in self.entries.locked().iter_mut() {
+            entry.is_withdrawn |= matches(&entry.latest);
+        }
     }
 
     /// Keeps the log and the nodes informed until it is dropped.
@@ -132,7 +143,7 @@ impl<W: LossWording> LossLog<W> {
             if let Some(detail) = self.wording.notice(&entry.latest, entry.total) {
                 reports.push(ReportLoss {
                     source: entry.source,
-                    for_ms: left.as_millis() as u32,
+                    for_ms: if entry.is_withdrawn { 0 } else { left.as_millis() as u32 },
                     detail: detail.chars().take(ReportLoss::MAX_DETAIL).collect(),
                 });
             }

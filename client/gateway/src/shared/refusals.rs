@@ -2,13 +2,13 @@
 //! responses.
 //!
 //! Invariants: the number of kinds of refusal is bounded, however many databases the senders name.
-//! Only three things are kept from the URL and the headers: the database, the name of a valid
+//! Only three things are shown from the URL and the headers: the database, the name of a valid
 //! login, and the sender's address as a proxy reports it. A sender without a login raises no
 //! notice.
 
 use std::net::IpAddr;
 
-use hyper::HeaderMap;
+use hyper::{HeaderMap, header::USER_AGENT};
 use quorate_client::Client;
 
 use super::loss_log::{LatestLoss, LossLog, LossWording};
@@ -29,7 +29,7 @@ const TOKEN_PREFIX: &str = "quorate_";
 const TOKEN_DIGITS: usize = 16;
 
 /// The sender of a write, and where it writes to.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct WriteOrigin {
     endpoint: HttpEndpoint,
     database: String,
@@ -38,6 +38,8 @@ pub(crate) struct WriteOrigin {
     forwarded_for: Option<IpAddr>,
     /// The name of the token or the user.
     login: Option<String>,
+    /// Tells apart the programs at one address.
+    agent: Option<Vec<u8>>,
 }
 
 impl WriteOrigin {
@@ -55,6 +57,7 @@ impl WriteOrigin {
             peer: peer.to_canonical(),
             forwarded_for: hops.and_then(|hops| hops.split(',').next()?.trim().parse().ok()),
             login: caller.and_then(CallerIdentity::token_name).map(str::to_owned),
+            agent: headers.get(USER_AGENT).map(|agent| agent.as_bytes().to_vec()),
         }
     }
 
@@ -170,6 +173,16 @@ impl RefusedWriteLog {
             }
             let count = tally.points.max(1) as u64;
             self.log.note(kind, count, origin.clone(), &without_secrets(&tally.why));
+        }
+    }
+
+    /// Records a stored request. A sender of remote write, such as vmagent, may probe for a format
+    /// and then send the same samples in another, so it has lost nothing.
+    pub(crate) fn note_success(&self, origin: &WriteOrigin) {
+        if origin.endpoint == HttpEndpoint::Prometheus {
+            self.log.withdraw(|latest| {
+                latest.kind.cause == RefusalCause::UnknownFormat && latest.sender == *origin
+            });
         }
     }
 }

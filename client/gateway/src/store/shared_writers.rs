@@ -3,7 +3,7 @@
 //!
 //! Invariant: each request gets the outcomes of its own points.
 
-use std::{collections::HashMap, pin::pin, sync::Mutex};
+use std::{collections::HashMap, pin::pin, sync::Mutex, time::Duration};
 
 use quorate_client::{Batch, Client, Point, Pushed, Writer, WriterConfig, error::Certainty};
 use quorate_memory::MutexExt;
@@ -24,6 +24,9 @@ use crate::{
 
 /// The most memory of points that wait in one shared writer, in bytes.
 const WRITER_BYTES: usize = 16 << 20;
+/// How long a request waits beyond its deadline. The writer's time began a moment later, and only
+/// its error has the reason.
+const REASON_GRACE: Duration = Duration::from_millis(250);
 
 /// The writer of each destination, and when it was last used.
 #[derive(Default)]
@@ -83,7 +86,7 @@ pub(super) async fn push(
         pending.map_err(|error| HttpRefusal::temporary(explain(&error, &error.advice())))?;
 
     let mut result = Ok(());
-    let mut over = pin!(sleep_until(deadline));
+    let mut over = pin!(sleep_until(deadline + REASON_GRACE));
     let mut is_in_doubt = false;
     // One late point does not end this loop: later points may be stored, and must be counted.
     for (point, pushed) in points.iter().zip(pending) {
