@@ -139,7 +139,7 @@ impl DemoScenario<'_> {
     }
 
     async fn create_database(&self, admin: &Client) -> Result<(), Fail> {
-        self.wait_for(admin, "three voting nodes and a leader", |survey| {
+        self.wait_for(admin, "three voting nodes and a leader", None, |survey| {
             let voting = |role| matches!(role, RaftRole::Leader | RaftRole::Follower);
             survey.leader().is_some()
                 && survey.answers().filter(|node| voting(node.role)).count() == 3
@@ -180,9 +180,8 @@ impl DemoScenario<'_> {
             "killed the leader {name} (process {pid}) with SIGKILL; writing goes on"
         ));
 
-        let elected = self.wait_for(admin, "another leader", |survey| {
-            survey.leader().is_some_and(|leader| leader != victim)
-        });
+        let elected = self
+            .wait_for(admin, "another leader", Some(victim), |survey| survey.leader().is_some());
         let survey = elected.await?;
         let leader = survey.leader().unwrap_or(victim);
         let election = killed.elapsed();
@@ -270,15 +269,17 @@ impl DemoScenario<'_> {
         }
     }
 
+    /// Polls the nodes other than `dead`, whose silence would delay each survey.
     async fn wait_for(
         &self,
         admin: &Client,
         what: &str,
+        dead: Option<NodeId>,
         reached: impl Fn(&Survey) -> bool,
     ) -> Result<Survey, Fail> {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
-            let survey = Survey::take(admin).await;
+            let survey = Survey::of(admin, |node| Some(node) != dead).await;
             if reached(&survey) {
                 return Ok(survey);
             }
