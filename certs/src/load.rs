@@ -25,6 +25,8 @@ pub const MAX_FILE: u64 = 1024 * 1024;
 /// The most certificates in one file.
 pub const MAX_CERTIFICATES: usize = 16;
 
+const NO_DIRECTORY: &str = "check the path, because there is no such directory";
+
 impl Credentials {
     /// Reads and checks `dir/{ca.crt,tls.crt,tls.key}`, and `dir/ca.crl` if it is there.
     ///
@@ -297,6 +299,9 @@ fn option(flag: &str, value: impl ToString) -> String {
 }
 
 fn leaf_hint(dir: &Path, files: &[PathBuf; 3]) -> String {
+    if !dir.exists() {
+        return format!("{NO_DIRECTORY}; 'quorate certs --help' shows how to make one");
+    }
     hint_for_other_files(dir).unwrap_or_else(|| {
         let force = if files.iter().any(|file| file.exists()) { " --force" } else { "" };
         format!("run 'quorate certs node {}{force}' (or 'certs client')", dir_and_name(dir))
@@ -488,9 +493,14 @@ impl LoadError {
     #[must_use]
     pub fn for_client(mut self) -> Self {
         if let Self::Missing { file, hint } = &mut self
-            && file.parent().and_then(hint_for_other_files).is_none()
+            && let Some(dir) = file.parent()
+            && hint_for_other_files(dir).is_none()
         {
-            "give the directory that 'quorate certs client' makes".clone_into(hint);
+            *hint = if dir.exists() {
+                "give the directory that 'quorate certs client' makes".to_owned()
+            } else {
+                format!("{NO_DIRECTORY}; 'quorate certs client --help' shows how to make one")
+            };
         }
         self
     }

@@ -115,3 +115,85 @@ fn a_load_that_hides_a_tag_names_the_way_back() {
         assert_eq!(paste(&cluster, "quorate export -- -d").await, corrected);
     });
 }
+
+#[test]
+fn a_load_prints_each_remedy_once_however_many_lines_were_rejected_before() {
+    real(async {
+        let cluster = start().await;
+        write(&cluster, "", "boiler pressure=2i 1").await;
+
+        for malformed in [1, 12] {
+            let lines =
+                "boiler\n".repeat(malformed) + "boiler pressure=2.5 2\nboiler pressure=3.5 3";
+            let said =
+                paste(&cluster, &format!("! quorate write -- -d <<'END'\n{lines}\nEND")).await;
+            assert_eq!(said.matches("--as float").count(), 1, "{said}");
+            assert_eq!(said.contains("more lines were not written"), malformed > 10, "{said}");
+        }
+    });
+}
+
+#[test]
+fn the_advice_for_a_wrong_directory_or_role_runs() {
+    real(async {
+        let cluster = start().await;
+        let pki = cluster.pki().display().to_string();
+        paste(&cluster, &format!("quorate certs client --dir {pki} --name reader --role read"))
+            .await;
+
+        let data = cluster.root().join("unused").display().to_string();
+        for (mistake, facts) in [
+            (format!("status --certs {pki}/operater"), "no such directory"),
+            (
+                format!("node --certs {pki}/m1 --data {data} --listen 127.0.0.1:0 --bootstrap"),
+                "no such directory",
+            ),
+            (format!("db create other --certs {pki}/reader"), "role admin"),
+        ] {
+            let refusal = paste(&cluster, &format!("! quorate {mistake}")).await;
+            assert!(refusal.contains(facts) && !refusal.contains("certs node"), "{refusal}");
+            paste(&cluster, &command(&refusal, "").expect(&refusal)).await;
+        }
+
+        // An incomplete directory of a client is not to be overwritten with a node's certificate.
+        std::fs::remove_file(cluster.pki().join("reader/tls.key")).unwrap();
+        let refusal = paste(&cluster, &format!("! quorate status --certs {pki}/reader")).await;
+        assert!(refusal.contains("tls.key") && !refusal.contains("certs node"), "{refusal}");
+    });
+}
+
+#[test]
+fn nodes_that_are_down_are_not_taken_for_another_fault() {
+    real(async {
+        let mut cluster = Processes::start(BINARY, 3).await;
+        cluster.quorate(&["status", "--wait", "healthy", "--members", "3"]).await;
+        paste(&cluster, "quorate db create --replication 3 -- -d").await;
+        write(&cluster, "--consistency all", "m v=1 1").await;
+        paste(&cluster, "quorate db create single --replication 1").await;
+        paste(&cluster, "echo 'm v=1 1' | quorate write single").await;
+        let query = "CREATE CONTINUOUS QUERY c ON \"-d\" BEGIN SELECT mean(v) INTO n FROM m \
+                     GROUP BY time(1h) END";
+        paste(&cluster, &format!("quorate ql -- -d '{query}'")).await;
+
+        cluster.kill_all(&[NodeId(2), NodeId(3)]).await;
+        let (shards, hints, queries, moves) = tokio::join!(
+            paste(&cluster, "! quorate shard verify"),
+            paste(&cluster, "! quorate hints verify"),
+            paste(&cluster, "quorate cq ls"),
+            paste(&cluster, "quorate node-ctl moves"),
+        );
+        assert!(shards.ends_with(": 4 replicas could not be checked\n"), "{shards}");
+        assert!(hints.ends_with(": 2 nodes could not be checked\n"), "{hints}");
+        assert!(!queries.contains("certificate") && !queries.contains(" ok\n"), "{queries}");
+        assert!(moves.contains("may be out of date"), "{moves}");
+
+        // A shard whose replicas are all down has no known size.
+        let listed = paste(&cluster, "quorate shard ls").await;
+        let has_no_size = |row: &&str| row.split_whitespace().skip(5).take(3).eq(["-"; 3]);
+        assert_eq!(listed.lines().filter(has_no_size).count(), 2, "{listed}");
+
+        let status = command(&queries, "status").expect(&queries);
+        let status = paste(&cluster, &format!("{status}; true")).await;
+        assert!(status.contains("down"), "{status}");
+    });
+}

@@ -109,7 +109,7 @@ fn a_database_is_made_once_and_asked_for_at_every_start() {
         writer.create_database("app").await.unwrap();
         let error = writer.create_database("other").await.unwrap_err();
         assert_eq!(error.code(), Code::Unauthorised);
-        assert!(error.to_string().contains("quorate certs client --role admin"), "{error}");
+        assert!(error.to_string().contains("needs a certificate with role admin"), "{error}");
         writer.close().await;
 
         client.create_policy("app", "raw", &options(day, None)).await.unwrap();

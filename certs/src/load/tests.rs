@@ -80,7 +80,8 @@ fn a_missing_file_says_which_and_how_to_make_it() {
     let nowhere = Credentials::load(Path::new("nowhere"), now()).unwrap_err();
     assert_eq!(
         nowhere.to_string(),
-        "missing nowhere/ca.crt; help: run 'quorate certs node --dir . --name nowhere' (or 'certs client')"
+        "missing nowhere/ca.crt; help: check the path, because there is no such directory; \
+         'quorate certs --help' shows how to make one"
     );
 }
 

@@ -302,7 +302,8 @@ impl SeedFlags {
 
         let ClusterContact { local_node, seeds, certs, host } =
             if self.are_given() { self.given()? } else { local_cluster()? };
-        let credentials = Credentials::load(&certs, unix_time(env)).map_err(Fail::failed)?;
+        let credentials = Credentials::load(&certs, unix_time(env))
+            .map_err(|error| Fail::failed(error.for_client()))?;
         Ok(ConnectTarget {
             host,
             local_node,

@@ -14,8 +14,7 @@ use crate::{
     time::format_duration,
 };
 
-const NO_RUNNER: &str = "no gateway runs continuous queries, because that needs a gateway with an \
-    admin certificate and a correct clock";
+const NO_RUNNER: &str = "no gateway runs continuous queries; see 'quorate status'";
 
 /// Show continuous queries, and backfill them
 #[derive(Debug, Subcommand)]
@@ -66,6 +65,7 @@ async fn list(client: &Client, json: bool) -> Result<(), Fail> {
             (Value::String(_), _) => "failing".to_owned(),
             (_, Some(percent)) => format!("backfill at {percent}%"),
             _ if query["warnings"][0].is_string() => "partial results".to_owned(),
+            _ if query["runner"].is_null() => "no gateway".to_owned(),
             _ => "ok".to_owned(),
         };
         let late = query["why_no_late_points"]

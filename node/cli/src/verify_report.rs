@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{
     fail::Fail,
     output::Output,
-    table::{Table, count, grouped},
+    table::{Table, counted, grouped},
 };
 
 pub(crate) struct VerifyReporter {
@@ -19,6 +19,7 @@ pub(crate) struct VerifyReporter {
     /// One line for each problem.
     problems: Vec<String>,
     found: u64,
+    unread: u64,
     bar: ProgressBar,
 }
 
@@ -34,6 +35,7 @@ impl VerifyReporter {
             table: Table::new(header),
             problems: Vec::new(),
             found: 0,
+            unread: 0,
             bar,
         }
     }
@@ -64,9 +66,9 @@ impl VerifyReporter {
         }
     }
 
-    /// Records that a location could not be checked, which counts as one problem.
+    /// Records that a location could not be checked.
     pub(crate) fn unread(&mut self, location: &str, why: &str, line: &Value) -> Result<(), Fail> {
-        self.found += 1;
+        self.unread += 1;
         self.problems.push(format!("{location}: not verified: {why}"));
         if self.json { self.out.json(line) } else { Ok(()) }
     }
@@ -84,8 +86,9 @@ impl VerifyReporter {
         Ok(())
     }
 
-    /// Prints the table and the problems. Fails if there are problems.
-    pub(crate) fn finish(mut self) -> Result<(), Fail> {
+    /// Prints the table and the problems. Fails if there are problems, or if a location, which is
+    /// a `noun`, could not be checked.
+    pub(crate) fn finish(mut self, noun: &str) -> Result<(), Fail> {
         self.bar.finish_and_clear();
         if !self.json {
             self.out.table(&self.table)?;
@@ -94,14 +97,15 @@ impl VerifyReporter {
             }
         }
         self.out.flush()?;
-        match self.found {
-            0 => Ok(()),
-            found => {
-                let found =
-                    count(usize::try_from(found).unwrap_or(usize::MAX), "problem", "problems");
-                Err(Fail::failed(found)
-                    .help("keep the other replicas up until the damage is repaired"))
-            }
-        }
+
+        let unread = format!("{} could not be checked", counted(self.unread, noun));
+        let found = counted(self.found, "problem");
+        let facts = match (self.found, self.unread) {
+            (0, 0) => return Ok(()),
+            (0, _) => return Err(Fail::failed(unread)),
+            (_, 0) => found,
+            _ => format!("{found}, and {unread}"),
+        };
+        Err(Fail::failed(facts).help("keep the other replicas up until the damage is repaired"))
     }
 }

@@ -88,7 +88,7 @@ async fn online(client: &Client, args: &VerifyHintsArgs) -> Result<(), Fail> {
         }
     }
 
-    reporter.finish()
+    reporter.finish("node")
 }
 
 /// Checks every queue in the data directory of a stopped node.
@@ -101,7 +101,7 @@ fn offline(data: &Path, args: &VerifyHintsArgs) -> Result<(), Fail> {
         reporter.step(String::new());
         add(&mut reporter, None, &target.to_string(), &found.verify(target))?;
     }
-    reporter.finish()
+    reporter.finish("node")
 }
 
 fn name(map: &ClusterMap, id: NodeId) -> String {

@@ -14,6 +14,7 @@ use quorate_client::{
     Client, Env,
     admin::{MovePlan, Wish},
 };
+use quorate_status::STATUS_TIMEOUT;
 use tokio::time::sleep;
 
 use super::plan::{self, PlanOccasion};
@@ -145,6 +146,9 @@ pub(super) async fn moves(args: MovesArgs, env: Env) -> Result<(), Fail> {
         } else if args.cancel {
             Ok(())
         } else {
+            if let Err(doubt) = client.current_map(STATUS_TIMEOUT).await {
+                tell(&format!("warning: {doubt}"));
+            }
             let plan = client.admin().moves(PLAN_TIMEOUT).await?;
             plan::print(&plan, &client.map(), PlanOccasion::State, connect.json)
         }

@@ -3,7 +3,7 @@
 
 use quorate_client::Env;
 use quorate_protocol::message::ShardState;
-use quorate_status::{STATUS_TIMEOUT, Survey};
+use quorate_status::{Health, STATUS_TIMEOUT, Survey};
 use serde_json::{Value, json};
 
 use crate::{
@@ -79,8 +79,10 @@ pub(super) async fn run(connect: ConnectFlags, env: Env) -> Result<(), Fail> {
             continue;
         }
 
-        let most = |of: fn(&ShardState) -> u64| {
-            replicas().filter_map(|(_, (state, _))| state.map(of)).max().unwrap_or_default()
+        let is_unknown = replicas().all(|(_, (_, health))| health == Health::Down);
+        let most = |of: fn(&ShardState) -> u64, format: fn(u64) -> String| {
+            let most = replicas().filter_map(|(_, (state, _))| state.map(of)).max();
+            if is_unknown { "-".to_owned() } else { format(most.unwrap_or_default()) }
         };
         let owners: Vec<String> = shard.owners.iter().map(|id| name(*id)).collect();
         let faults: Vec<String> = replicas()
@@ -96,9 +98,9 @@ pub(super) async fn run(connect: ConnectFlags, env: Env) -> Result<(), Fail> {
             place.policy.name.clone(),
             format_time(group.start).trim_end_matches("T00:00:00Z").to_owned(),
             owners.join(","),
-            grouped(most(|state| state.series)),
-            grouped(most(|state| state.runs)),
-            bytes(most(|state| state.bytes)),
+            most(|state| state.series, grouped),
+            most(|state| state.runs, grouped),
+            most(|state| state.bytes, bytes),
             if faults.is_empty() { "ok".to_owned() } else { faults.join(", ") },
             states.proved_equal(shard).map_or_else(|| "-".to_owned(), |proved| ago(now, proved)),
         ]);

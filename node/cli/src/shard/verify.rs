@@ -101,7 +101,7 @@ async fn online(client: &Client, args: &VerifyShardsArgs) -> Result<(), Fail> {
         }
     }
 
-    reporter.finish()
+    reporter.finish("replica")
 }
 
 /// Checks the shards in the data directory of a stopped node.
@@ -135,7 +135,7 @@ fn offline(data: &Path, args: &VerifyShardsArgs) -> Result<(), Fail> {
         let answer = verify_dir(&path).map(verified).map_err(|error| error.to_string());
         add(&mut reporter, shard, "", answer)?;
     }
-    reporter.finish()
+    reporter.finish("replica")
 }
 
 /// Adds the report of one replica. `node` is empty for a data directory.

@@ -118,11 +118,14 @@ pub(super) fn expiry_line(status: &Snapshot) -> Option<String> {
     let (seconds, node) = ends.min()?;
     let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
     if seconds >= Validity::ALWAYS.not_after.0 {
-        return Some("certificates: the nodes' certificates never expire".to_owned());
+        let line = "certificates: the nodes' certificates never expire";
+        return status.survey.complete().then(|| line.to_owned());
     }
     let at = seconds.saturating_mul(1_000_000_000);
     let name = status.survey.name(node);
-    Some(format!("certificates: the next one expires on {} (node {name})", format_time(at)))
+    // A node that is down may have a certificate that expires earlier.
+    let which = if status.survey.complete() { "the next one" } else { "one" };
+    Some(format!("certificates: {which} expires on {} (node {name})", format_time(at)))
 }
 
 /// Names the node that uses the largest share of its memory.
@@ -132,7 +135,8 @@ pub(super) fn memory_line(status: &Snapshot) -> Option<String> {
         .iter()
         .max_by_key(|(_, memory)| memory.used.saturating_mul(1_000) / memory.limit.max(1))?;
     let [used, limit] = [memory.used, memory.limit].map(format_size);
-    let others = if all.len() > 1 { "; no node uses a larger share" } else { "" };
+    let is_largest = all.len() > 1 && status.survey.complete();
+    let others = if is_largest { "; no node uses a larger share" } else { "" };
     Some(format!("memory: {} uses {used} of {limit}{others}", status.survey.name(*node)))
 }
 

@@ -6,8 +6,8 @@ use quorate_protocol::{
     id::{GroupId, MetaIndex, NodeId, ShardId},
     map::{ClusterMap, Database, Group, MoveReason, MoveStep, Node, NodeState, Policy, Shard},
     message::{
-        Lacking, MovePlan, NodeForecast, NodeStatus, Notice, PlannedMove, QueueStatus, RaftRole,
-        ShardState,
+        Lacking, MemoryUse, MovePlan, NodeForecast, NodeStatus, Notice, PlannedMove, QueueStatus,
+        RaftRole, ShardState,
     },
 };
 use quorate_status::{Replicas, Snapshot, Survey, describe};
@@ -154,13 +154,37 @@ fn no_line_is_wider_than_a_terminal() {
         "hints: 3,000,000 pending, 6,000,000 delivered of 9,000,000 accepted\n",
         "note: nodes that are down may keep more hints\n",
         "note: storage-1 acknowledges writes before fsync, which runs every 50 ms\n",
-        "certificates: the next one expires on 2027-01-16T08:00:00Z (node storage-1)\n",
+        "certificates: one expires on 2027-01-16T08:00:00Z (node storage-1)\n",
     ] {
         assert!(text.contains(part), "{part:?} not in\n{text}");
     }
     assert!(
         JSON_KEYS_HELP.lines().chain(super::EXAMPLES.lines()).all(|line| line.len() <= WIDTH + 10)
     );
+}
+
+#[test]
+fn nothing_is_said_of_all_nodes_while_one_is_down() {
+    let mut status = example();
+    let memory = MemoryUse { used: 1, limit: 2 };
+    status.survey.memory.extend([(NodeId(1), memory), (NodeId(2), memory)]);
+    let claims = |status: &Snapshot| {
+        let text = report(status);
+        ["the next one expires", "never expire", "no node uses"].map(|claim| text.contains(claim))
+    };
+
+    for (expires_s, of_all) in
+        [(1_800_000_000, [true, false, true]), (u64::MAX, [false, true, true])]
+    {
+        status.survey.nodes.insert(NodeId(5), Some(answer(5, RaftRole::Follower, Vec::new())));
+        for node in status.survey.nodes.values_mut().flatten() {
+            node.certificate_expires_s = expires_s;
+        }
+        assert_eq!(claims(&status), of_all);
+
+        status.survey.nodes.insert(NodeId(5), None);
+        assert_eq!(claims(&status), [false; 3]);
+    }
 }
 
 #[test]

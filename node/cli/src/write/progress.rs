@@ -7,7 +7,7 @@
 use std::{
     path::{Path, PathBuf},
     sync::{
-        Arc, OnceLock,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
 };
@@ -15,9 +15,10 @@ use std::{
 use indicatif::ProgressBar;
 use quorate_client::Advice;
 use quorate_loader::{Event, LoadOptions, RejectedLine};
+use quorate_memory::MutexExt;
 
 use crate::{
-    fail::{with_help_lines, without_help},
+    fail::with_help_lines,
     progress::{animate, short},
     table::count,
     tell,
@@ -26,6 +27,8 @@ use crate::{
 
 /// Maximum number of rejected lines that are shown if there is no rejects file.
 const MAX_SHOWN: usize = 10;
+/// Further lines are shown for a new remedy, up to this many remedies. Each field can have its own.
+const MAX_REMEDIES: usize = 50;
 
 /// Shows the events of one load.
 pub(crate) struct LoadConsole {
@@ -34,6 +37,7 @@ pub(crate) struct LoadConsole {
     state: PathBuf,
     has_rejects_file: bool,
     rejected: AtomicUsize,
+    shown_remedies: Mutex<Vec<Advice>>,
 }
 
 impl LoadConsole {
@@ -43,6 +47,7 @@ impl LoadConsole {
             state: state.map(Path::to_owned).unwrap_or_default(),
             has_rejects_file: rejects.is_some(),
             rejected: AtomicUsize::new(0),
+            shown_remedies: Mutex::default(),
         })
     }
 
@@ -103,15 +108,20 @@ impl LoadConsole {
     }
 
     fn show_rejected(&self, line: RejectedLine<'_>) {
-        match self.rejected.fetch_add(1, Ordering::Relaxed) {
-            0 => self.print_line(&with_help_lines(&line.to_string())),
-            1..MAX_SHOWN => self.print_line(&without_help(&line.to_string())),
-            MAX_SHOWN => {
-                self.print_line(
-                    "more lines were not written; --rejects FILE keeps them all, with reasons",
-                );
-            }
-            _ => {}
+        let earlier = self.rejected.fetch_add(1, Ordering::Relaxed);
+        if earlier == MAX_SHOWN {
+            self.print_line(
+                "more lines were not written; --rejects FILE keeps them all, with reasons",
+            );
+        }
+
+        let text = line.to_string();
+        let (facts, mut remedies) = Advice::detach(&text);
+        let mut shown = self.shown_remedies.locked();
+        remedies.retain(|remedy| shown.len() < MAX_REMEDIES && !shown.contains(remedy));
+        if earlier < MAX_SHOWN || !remedies.is_empty() {
+            shown.extend_from_slice(&remedies);
+            self.print_line(&with_help_lines(&Advice::attach(facts, remedies)));
         }
     }
 }
