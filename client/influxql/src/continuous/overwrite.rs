@@ -96,9 +96,8 @@ impl Overwrite {
         times: Range<i64>,
         selection: &Selection,
     ) -> Result<Self, Error> {
-        let mode = ComputeMode::Backfill(BackfillFilter::new(selection)?);
-        let history = stored_history(client, query).await;
-        Self::of(client, known, query, times, history, mode, Purpose::Again).await
+        let backfill = Self::selected(client, known, query, times, selection).await?;
+        Ok(Self { purpose: Purpose::Again, ..backfill })
     }
 
     /// Like [`Self::selected`], for [`Self::audit`].
