@@ -65,3 +65,24 @@ fn the_recipes_of_the_manual_give_their_results() {
         cluster.finish().await;
     });
 }
+
+#[test]
+fn the_total_cost_finds_an_old_price_and_follows_a_choice_of_rooms() {
+    simulated(async {
+        let mut cluster = Cluster::simulated_with(Plan::of(1), 1).await;
+        let client = cluster.client().await;
+        ql(&client, "CREATE DATABASE metrics WITH SHARD DURATION 52w NAME a").await;
+        let meters = blocks("text")[0].0.lines().filter(|line| line.starts_with("meter"));
+        put(&client, "a", &meters.collect::<Vec<_>>().join("\n")).await.unwrap();
+        put(&client, "a", "price eur=2 1600000000").await.unwrap();
+
+        let mut recipes = blocks("sql").into_iter().map(|(statement, _)| statement);
+        let total = recipes.find(|statement| statement.starts_with("SELECT sum(cost)")).unwrap();
+        for rooms in ["room =~ /^(attic|hall)$/", "room != 'cellar'"] {
+            let chosen =
+                total.replace("$timeFilter GROUP BY room", &format!("{RANGE} AND {rooms}"));
+            assert_eq!(ql(&client, &chosen).await, "1704693600 42.0", "{chosen}");
+        }
+        cluster.finish().await;
+    });
+}

@@ -652,8 +652,8 @@ fn check_additions(select: &Select) -> Result<(), Error> {
         return Err(Error::Statement(shorten(format_args!(
             "a continuous query cannot have FROM, OFFSET, IGNORING or fill() in a call, as in \
              {call}. Store each aggregate with a query of its own, and combine them when you \
-             read, as in SELECT sum(kwh) * last(eur FROM price IGNORING room fill(previous, 30d)) \
-             FROM meter WHERE time > now() - 1d GROUP BY time(1h), room"
+             read, as in SELECT sum(kwh) * last(eur FROM price IGNORING room \
+             fill(previous, 3650d)) FROM meter WHERE time > now() - 1d GROUP BY time(1h), room"
         ))));
     }
 

@@ -200,7 +200,7 @@ async fn why_no_value(
     missing_tags(source, execution).await.unwrap_or_else(|| {
         format!(
             "probably because {measurement} has no point that meets the conditions in this range \
-             and these series. With GROUP BY time(), fill(previous, 30d) in the call finds an \
+             and these series. With GROUP BY time(), fill(previous, 3650d) in the call finds an \
              earlier value, and a longer duration looks further back"
         )
     })

@@ -242,7 +242,6 @@ impl SelectPlan {
 
         let variables = need.beside;
         let source = self.call_source(&reading)?;
-        let doubt = reading.rows.and_then(|rows| rows.doubt(&demand.dimensions));
 
         let mut arguments = NumberedVariables::default();
         let mut reductions = Vec::new();
@@ -295,6 +294,8 @@ impl SelectPlan {
             let shown = variables.iter().filter(|_| call.monthly.is_none());
             let roles = [call.role()].into_iter().chain(shown.map(|variable| variable.role));
             let kinds = roles.map(NameRole::kind).collect();
+            let doubt =
+                reading.rows.and_then(|rows| rows.doubt(call.aggregate, &demand.dimensions));
             let facts =
                 call.facts(source.as_ref(), doubt).filter(|_| demand.is_explained).map(Arc::new);
             let pipeline =

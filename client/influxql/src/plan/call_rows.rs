@@ -165,7 +165,7 @@ fn other_scope(
     else {
         refuse!(
             "a call can have FROM only if the statement's FROM names one measurement, as in \
-             SELECT sum(kwh) * last(eur FROM price IGNORING room fill(previous, 30d)) FROM meter \
+             SELECT sum(kwh) * last(eur FROM price IGNORING room fill(previous, 3650d)) FROM meter \
              WHERE time > now() - 1d GROUP BY time(1h), room"
         );
     };

@@ -3,6 +3,7 @@
 //! Invariant: nothing here changes a row of the answer.
 
 use super::{call_rows::CallRows, dates::tests_dates};
+use crate::operator::AggregateFunction;
 
 const SKIPPED_CHANGES: &str = "misses a value that was written at a time which date_part() in the \
     statement's WHERE leaves out. Move that condition into the other calls, as in sum(kwh WHERE \
@@ -11,9 +12,22 @@ const SKIPPED_CHANGES: &str = "misses a value that was written at a time which d
 const NOTHING_IGNORED: &str = "is the same without IGNORING, because the statement neither groups by those tags nor has a \
      condition on them; check their spelling, or add them to GROUP BY";
 
+const ONE_LINE: &str = "draws one line through the points of all series that it joins, and does \
+    not add their areas. Integrate each series in a subquery, as in SELECT sum(wh) / sum(wh \
+    IGNORING room) FROM (SELECT integral(w, 1h) AS wh FROM power GROUP BY room) WHERE time > \
+    now() - 1d GROUP BY room";
+
 impl CallRows {
-    /// Returns why calls with these clauses may mislead in a statement with these `dimensions`.
-    pub(super) fn doubt(&self, dimensions: &[String]) -> Option<&'static str> {
+    /// Returns why a call with these clauses may mislead in a statement with these `dimensions`.
+    pub(super) fn doubt(
+        &self,
+        aggregate: Option<AggregateFunction>,
+        dimensions: &[String],
+    ) -> Option<&'static str> {
+        if matches!(aggregate, Some(AggregateFunction::Integral { .. })) && !self.ignored.is_empty()
+        {
+            return Some(ONE_LINE);
+        }
         if self.skips_changes() {
             return Some(SKIPPED_CHANGES);
         }

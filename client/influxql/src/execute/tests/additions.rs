@@ -127,7 +127,7 @@ async fn a_refusal_shows_a_form_that_works() {
 
     for (text, advice) in [
         ("SELECT sum(v) FROM m GROUP BY host HAVING sum(v) > 1", "SELECT s FROM (SELECT sum(kwh)"),
-        ("SELECT m.v FROM m AS a LEFT JOIN price ON x", "IGNORING room fill(previous, 30d)"),
+        ("SELECT m.v FROM m AS a LEFT JOIN price ON x", "IGNORING room fill(previous, 3650d)"),
         ("SELECT v FROM m ORDER BY v LIMIT 5", "bottom(v, 5)"),
         ("SELECT v FROM m ORDER BY v DESC LIMIT 5", "top(v, 5)"),
         ("SELECT sum(v) FROM m GROUP BY host ORDER BY sum LIMIT 5", "SLIMIT 5"),

@@ -87,7 +87,6 @@ async fn a_call_with_ignoring_is_repeated_in_the_series_of_the_others() {
         ("SELECT sum(kwh) - sum(kwh IGNORING room WHERE room = 'hall') FROM meter GROUP BY room", "attic 0.0; cellar 7.0; hall 0.0"),
         ("SELECT sum(kwh), last(eur FROM price IGNORING room) FROM meter GROUP BY *", "low cellar 10.0 -; up attic 3.0 0.5; up hall 3.0 0.5"),
         ("SELECT sum(kwh), last(eur FROM price IGNORING room) FROM meter WHERE room = 'shed'", ""),
-        ("SELECT sum(kwh), integral(eur, 70s FROM price IGNORING room) FROM meter GROUP BY room SLIMIT 2", "attic 3.0 0.375; cellar 10.0 0.375"),
         // A condition of an outer statement selects series, and does not change their values.
         ("SELECT s FROM (SELECT sum(kwh) / sum(kwh IGNORING room) AS s FROM meter GROUP BY room) WHERE room = 'cellar'", "0.625"),
         ("SELECT sum(s) / max(s IGNORING room) FROM (SELECT sum(kwh) AS s FROM meter GROUP BY room) WHERE room = 'hall'", "0.3"),
@@ -98,6 +97,11 @@ async fn a_call_with_ignoring_is_repeated_in_the_series_of_the_others() {
         ),
     ])
     .await;
+
+    let text = "SELECT sum(kwh), integral(eur, 70s FROM price IGNORING room) FROM meter GROUP BY room SLIMIT 2";
+    let (rows, message) = answer(&household().await, text).await;
+    assert_eq!(rows, "attic 3.0 0.375; cellar 10.0 0.375");
+    assert!(message.is_some_and(|message| message.contains("draws one line")));
 }
 
 #[tokio::test]
@@ -298,7 +302,7 @@ async fn a_message_names_the_call_without_a_value_and_the_cause() {
             "groups by room, which price lacks; add IGNORING room to",
         ),
         ("last(eur FROM price)", "WHERE kwh > 0", "tests the field kwh"),
-        ("last(eur FROM price)", "WHERE time >= 130s", "fill(previous, 30d)"),
+        ("last(eur FROM price)", "WHERE time >= 130s", "fill(previous, 3650d)"),
         ("last(eur FROM price IGNORING room)", "WHERE floor = 'low' GROUP BY room", "has no point"),
         ("last(eur FROM price WHERE room = 'attic')", "", "its own WHERE tests room"),
         ("last(eur FROM prize)", "GROUP BY room", "the measurement prize does not exist"),
@@ -367,6 +371,28 @@ async fn ignoring_without_an_effect_gets_a_warning() {
         ),
     ])
     .await;
+}
+
+#[tokio::test]
+async fn an_integral_with_ignoring_shows_the_subquery_that_adds_the_series() {
+    let mut batch = Batch::new();
+    for (room, watts, delay) in [("attic", 3_600.0, 0), ("hall", 1_200.0, 5)] {
+        for second in [100, 110, 120] {
+            let point = Point::builder("power").tag("room", room).field("w", watts);
+            batch.push(&point.at((second + delay) * SECOND).unwrap());
+        }
+    }
+    let memory = Memory::new("db", &["autogen"]);
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    let source = Watched::new(memory, u32::MAX);
+
+    let share = "SELECT integral(w, 1h) / integral(w, 1h IGNORING room) FROM power GROUP BY room";
+    let (rows, message) = answer(&source, share).await;
+    assert!(!rows.is_empty());
+
+    let message = message.expect(share);
+    let (_, advice) = message.rsplit_once("as in ").expect(&message);
+    assert_eq!(answer(&source, advice).await, ("attic 0.75; hall 0.25".to_owned(), None));
 }
 
 #[tokio::test]

@@ -182,8 +182,8 @@ impl StatementParser<'_, '_> {
     ) -> ParseResult<CallFill> {
         if fill != Fill::Previous {
             return Err(self.refuse(
-                "a call takes only fill(previous), as in last(eur fill(previous, 30d)); for a number, \
-                 write coalesce(sum(kwh), 0), and put any other fill() after GROUP BY",
+                "a call takes only fill(previous), as in last(eur fill(previous, 3650d)); for a \
+                 number, write coalesce(sum(kwh), 0), and put any other fill() after GROUP BY",
             ));
         }
         if function == "integral" {
@@ -328,7 +328,7 @@ impl StatementParser<'_, '_> {
         });
         words.any(|token| is_word(&token, "JOIN")).then_some(
             "instead of JOIN, name the other measurement in a call, as in \
-             SELECT sum(kwh) * last(eur FROM price IGNORING room fill(previous, 30d)) FROM meter \
+             SELECT sum(kwh) * last(eur FROM price IGNORING room fill(previous, 3650d)) FROM meter \
              WHERE time > now() - 1d GROUP BY time(1h), room",
         )
     }
