@@ -14,6 +14,7 @@ use quorate_protocol::{
 use super::{Place, find};
 use crate::{
     ast::{Expr, Field, Fill, Input, Matcher, Operator, Select},
+    plan::is_scalar,
     syntax::additions::CASE,
 };
 
@@ -191,12 +192,21 @@ impl QueryLineage {
         let names_it = |expr: &Expr| {
             expr.find(&|node| matches!(node, Expr::Name { name, .. } if *name == field)).is_some()
         };
-        // A wildcard names each result after its field, with a prefix.
-        let expands_to_it = self.has_subquery || result.contains(&format!("_{field}"));
+
+        // A column without an aggregate comes from the point that the selector beside it chooses.
+        let is_aggregate =
+            |expr: &Expr| matches!(expr, Expr::Call { name, .. } if !is_scalar(name));
+        let is_beside_selector = origin.columns.iter().any(|column| {
+            may_be_named(column, &result) && column.expr.find(&is_aggregate).is_none()
+        });
+        let reads_all_columns = self.has_subquery || is_beside_selector;
+
+        // A wildcard in a call names each result after its field, with a prefix.
+        let expands_to_it = reads_all_columns || result.contains(&format!("_{field}"));
         let mut columns = origin
             .columns
             .iter()
-            .filter(|column| self.has_subquery || may_be_named(column, &result));
+            .filter(|column| reads_all_columns || may_be_named(column, &result));
         columns
             .any(|column| names_it(&column.expr) || (expands_to_it && has_wildcard(&column.expr)))
             || origin.conditions.iter().any(names_it)

@@ -83,6 +83,12 @@ fn a_field_goes_only_into_the_results_that_are_computed_from_it() {
             && !is_input("sum(a) AS x, sum(b) AS y", "b", "x")
     );
     assert!(is_input("sum(a) / sum(b)", "b", "sum_sum") && is_input("sum(a)", "on_duty", "sum"));
+
+    // A selector chooses the point of the fields beside it.
+    for columns in ["max(w) AS peak, volts", "max(w), abs(volts) AS volts", "max(w), *"] {
+        assert!(is_input(columns, "w", "volts") && is_input(columns, "volts", "volts"));
+    }
+    assert!(!is_input("max(w) AS peak, min(volts) AS volts", "w", "volts"));
 }
 
 #[test]
