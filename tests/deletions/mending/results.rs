@@ -7,6 +7,7 @@
 use std::{
     cell::Cell,
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
@@ -14,7 +15,7 @@ use std::{
 use quorate_client::{LineOptions, read::Condition};
 use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_influxql::continuous::{Overwrite, Selection};
-use quorate_loader::mend::{Choices, Error, Job, Mend, Outcome, Progress};
+use quorate_loader::mend::{Choices, Error, Job, Mend, OnConflict, Outcome, Progress, QueryReport};
 use quorate_protocol::schema::FieldType;
 use quorate_tests::harness::{
     cluster::Plan,
@@ -29,6 +30,12 @@ use super::{SECOND, Scene, delete_where, on_one_node, rewrite, stops};
 const HOUR: i64 = 3_600;
 const DAY: i64 = 24 * HOUR;
 const SPIKE: u64 = 9_000;
+const ALWAYS: Range<i64> = i64::MIN..i64::MAX;
+
+/// Words of the remarks on cut windows and on collisions.
+const CUT: &str = "--from or --to cuts";
+const UNCHANGED: &str = "changes no point";
+const NOT_ADDED: &str = "keeps one of the two results and does not add them";
 
 /// A query that sums `v`, into the measurement of its name.
 struct Sums {
@@ -38,11 +45,23 @@ struct Sums {
     tags: &'static [&'static str],
 }
 
-const QUERIES: [Sums; 4] = [
+impl Sums {
+    /// The result to which a reading contributes.
+    fn key(&self, reading: &Reading) -> ResultKey {
+        let Reading { id, room, time, .. } = reading;
+        let values = self.tags.iter().map(|tag| if *tag == "id" { &id[..] } else { &room[..] });
+        (self.name, time / self.window * self.window, values.collect::<Vec<_>>().join(" "))
+    }
+}
+
+/// The results of `m` have the name of their source, so commands select them too.
+const QUERIES: [Sums; 6] = [
     Sums { name: "hours", source: "a.m", window: HOUR, tags: &["id", "room"] },
     Sums { name: "total", source: "a.m", window: HOUR, tags: &[] },
     Sums { name: "rooms", source: "b.hours", window: DAY, tags: &["room"] },
     Sums { name: "house", source: "b.rooms", window: DAY, tags: &[] },
+    Sums { name: "m", source: "a.m", window: DAY, tags: &["room"] },
+    Sums { name: "days", source: "b.m", window: DAY, tags: &[] },
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,9 +70,11 @@ enum Action {
     ScaleAll,
     Rename,
     MoveToRoom,
+    MergeRooms,
     MoveOut,
     DeleteSpikes,
     DropSeries,
+    Expire,
     LatePoint,
 }
 
@@ -67,8 +88,9 @@ struct Reading {
     is_lost: bool,
 }
 
-/// The results by query, window and tag values.
-type Results = BTreeMap<(&'static str, i64, String), u64>;
+/// The query, the window and the tag values of a result.
+type ResultKey = (&'static str, i64, String);
+type Results = BTreeMap<ResultKey, u64>;
 
 struct World<'a> {
     scene: &'a Scene,
@@ -77,8 +99,13 @@ struct World<'a> {
     history: Vec<Reading>,
     /// The windows that commands have named, by query.
     named: BTreeSet<(String, i64)>,
-    /// The number of commands so far.
+    /// The number of commands so far, and of the scalings among them.
     commands: i64,
+    scalings: u32,
+    /// The second at which the retention of the points ends.
+    expired_before: i64,
+    /// Whether a bound has cut the window of a result that its command selected.
+    has_cut: bool,
 }
 
 /// Computes all windows under the write rule, as a gateway does after late points.
@@ -118,8 +145,18 @@ impl<'a> World<'a> {
     async fn start(scene: &'a Scene, seed: u64) -> Self {
         let dice = Dice::new(seed);
         let story = Story::new(seed);
-        let mut world =
-            Self { scene, dice, story, history: Vec::new(), named: BTreeSet::new(), commands: 0 };
+        let mut world = Self {
+            scene,
+            dice,
+            story,
+            history: Vec::new(),
+            named: BTreeSet::new(),
+            commands: 0,
+            scalings: 0,
+            expired_before: 0,
+            has_cut: false,
+        };
+        ql(&scene.client, "ALTER RETENTION POLICY a ON metrics SHARD DURATION 1h").await;
 
         for (id, room) in [("p", "hall"), ("q", "hall"), ("r", "shed"), ("s", "shed")] {
             for hour in [0, 1, 2, 24, 25] {
@@ -156,11 +193,9 @@ impl<'a> World<'a> {
 
     fn expected(&self) -> Results {
         let mut results = Results::new();
-        for Reading { id, room, time, value, .. } in &self.history {
-            for Sums { name, window, tags, .. } in QUERIES {
-                let values = tags.iter().map(|tag| if *tag == "id" { &id[..] } else { &room[..] });
-                let key = (name, time / window * window, values.collect::<Vec<_>>().join(" "));
-                *results.entry(key).or_default() += value;
+        for reading in &self.history {
+            for query in &QUERIES {
+                *results.entry(query.key(reading)).or_default() += reading.value;
             }
         }
         results
@@ -189,12 +224,15 @@ impl<'a> World<'a> {
     }
 
     /// Runs a job with interruptions, and undoes it if `is_undone`, perhaps before it has ended.
-    async fn run(&mut self, job: Job, is_undone: bool) {
+    async fn run(&mut self, job: Job, on_conflict: Option<OnConflict>, is_undone: bool) {
         // Each command is a new one, and may scale values again.
         self.commands += 1;
         let job = Job { typed_times: 0..self.commands, ..job };
-        let again = job.change.as_ref().and_then(|change| change.scale).map(|_| 1);
-        let choices = Choices { again, ..Choices::default() };
+        let again = job.change.as_ref().and_then(|change| change.scale).map(|_| {
+            self.scalings += 1;
+            self.scalings
+        });
+        let choices = Choices { again, on_conflict, skip_expired: true, ..Choices::default() };
         let before = self.stored().await;
 
         let scene = self.scene;
@@ -216,19 +254,60 @@ impl<'a> World<'a> {
 
         for report in outcome.unwrap().advice.results {
             self.story.tell(format!("{report:?}"));
-            for times in report.remarks.into_iter().flat_map(|remark| remark.windows) {
+            self.has_cut |= report.name == "m"
+                && report.remarks.iter().any(|remark| remark.why.contains(CUT) && !remark.stays);
+
+            // A result is still checked if the command has called its points unchanged.
+            let doubtful = report.remarks.iter().filter(|remark| !remark.why.contains(UNCHANGED));
+            for times in doubtful.flat_map(|remark| &remark.windows) {
                 let hours = (times.start / SECOND..times.end / SECOND).step_by(HOUR as usize);
                 self.named.extend(hours.map(|start| (report.name.clone(), start)));
             }
         }
     }
 
-    async fn act(&mut self, action: Action, is_undone: bool) {
+    /// Whether all results have matched their points so far.
+    fn is_intact(&self) -> bool {
+        !self.has_cut && self.history.iter().all(|reading| !reading.is_lost)
+    }
+
+    /// Gives up the windows of each selected reading that was dropped or moved out of a total whose
+    /// other points the command leaves alone. Nothing leads a command to such a total.
+    fn excuse_hidden_losses(&mut self, is_selected: &dyn Fn(&Reading) -> bool) {
+        let is_hidden = |lost: &Reading, query: &Sums| {
+            let present = self.history.iter().filter(|own| !own.is_lost);
+            let others: Vec<&Reading> =
+                present.filter(|own| query.key(own) == query.key(lost)).collect();
+            !others.is_empty() && !others.into_iter().any(is_selected)
+        };
+
+        let gone = self.history.iter().filter(|own| own.is_lost && own.time >= self.expired_before);
+        for lost in gone.filter(|own| is_selected(own)) {
+            if QUERIES.iter().any(|query| query.source == "a.m" && is_hidden(lost, query)) {
+                let windows = QUERIES.iter().map(|query| query.key(lost));
+                self.named.extend(windows.map(|(name, start, _)| (name.to_owned(), start)));
+            }
+        }
+    }
+
+    /// All times, or those on one side of a bound, in seconds. Most bounds cut some window.
+    fn some_times(&self) -> Range<i64> {
+        let bound = self.dice.one(&[5, HOUR + 5, 2 * HOUR, DAY, DAY + 5, DAY + HOUR]).unwrap();
+        self.dice.one(&[ALWAYS, ALWAYS, i64::MIN..bound, bound..i64::MAX]).unwrap()
+    }
+
+    async fn act(&mut self, action: Action, times: Range<i64>, is_undone: bool) {
         let present: Vec<&Reading> = self.history.iter().filter(|own| !own.is_lost).collect();
         let Some(Reading { id, room, .. }) = self.dice.one(&present).cloned() else { return };
         let has_spikes = present.iter().any(|own| own.value >= SPIKE);
-        let new = self.dice.letters(4);
-        self.story.tell(format!("{action:?} of {id}, as {new}; undone: {is_undone}"));
+        let other_room = present.iter().find(|own| own.room != room);
+        let new = match other_room {
+            Some(other) if action == Action::MergeRooms => other.room.clone(),
+            _ => self.dice.letters(4),
+        };
+        self.story.tell(format!(
+            "{action:?} of {id} in {room}, as {new}, within {times:?}; undone: {is_undone}"
+        ));
 
         let of_sensor = |job| Job { tags: vec![Condition::tag("id", id.clone())], ..job };
         let doubling = rewrite(Some("v"), |change| change.scale = "2".parse().ok());
@@ -242,8 +321,11 @@ impl<'a> World<'a> {
             Action::ScaleAll => doubling,
             Action::Rename => retag("id"),
             Action::MoveToRoom => retag("room"),
+            Action::MergeRooms => Job { measurement: None, ..merge("room", &room, &new) },
             Action::MoveOut => of_sensor(super::to_n()),
-            Action::DeleteSpikes if has_spikes => delete_where(None, "v > 6000"),
+            Action::DeleteSpikes if has_spikes => {
+                Job { policy: Some("a".into()), ..delete_where(None, "v > 6000") }
+            }
             Action::DeleteSpikes => return,
             Action::DropSeries => {
                 ql(&self.scene.client, &format!("DROP SERIES FROM m WHERE id = '{id}'")).await;
@@ -252,8 +334,18 @@ impl<'a> World<'a> {
                 }
                 return self.check().await;
             }
+            Action::Expire if self.expired_before > 0 => return,
+            Action::Expire => {
+                let edge = self.dice.one(&[HOUR + HOUR / 2, DAY / 2]).unwrap();
+                expire_before(self.scene, edge).await;
+                self.expired_before = edge;
+                for reading in &mut self.history {
+                    reading.is_lost |= reading.time < edge;
+                }
+                return self.check().await;
+            }
             // After a loss, the write rule keeps late points out of a total.
-            Action::LatePoint if self.history.iter().any(|own| own.is_lost) => return,
+            Action::LatePoint if !self.is_intact() => return,
             Action::LatePoint => {
                 let hour = self.dice.one(&[0, 1, 2, 24, 25]).unwrap();
                 self.commands += 1;
@@ -263,26 +355,47 @@ impl<'a> World<'a> {
             }
         };
 
-        self.run(job, is_undone).await;
+        let nanos = |seconds: i64| seconds.saturating_mul(SECOND);
+        let job = Job { times: nanos(times.start)..nanos(times.end), ..job };
+
+        // A command that finds no value to change is no part of the history.
+        let preview = self.scene.dry_run(&job).await;
+        let collides = preview.results.iter().any(|report| !listed(report, NOT_ADDED).is_empty());
+        if preview.examples.is_empty() && !collides {
+            return;
+        }
+        assert!(!collides || !self.is_intact() || times != ALWAYS, "{preview:?}");
+        let way = self.dice.one(&[OnConflict::Skip, OnConflict::Overwrite]).filter(|_| collides);
+
+        self.run(job, way, is_undone).await;
         if !is_undone {
-            for reading in &mut self.history {
+            let is_selected = |reading: &Reading| {
+                let is_meant = match action {
+                    Action::ScaleAll => true,
+                    Action::MergeRooms => reading.room == room,
+                    Action::DeleteSpikes => reading.value >= SPIKE,
+                    _ => reading.id == id,
+                };
+                is_meant && times.contains(&reading.time)
+            };
+            self.excuse_hidden_losses(&is_selected);
+
+            for reading in self.history.iter_mut().filter(|own| is_selected(own)) {
                 match action {
-                    Action::ScaleAll => reading.value *= 2,
-                    _ if reading.id != id => {}
-                    Action::Scale => reading.value *= 2,
+                    Action::Scale | Action::ScaleAll => reading.value *= 2,
                     Action::Rename => reading.id.clone_from(&new),
-                    Action::MoveToRoom => reading.room.clone_from(&new),
+                    Action::MoveToRoom | Action::MergeRooms => reading.room.clone_from(&new),
                     Action::MoveOut => reading.is_lost = true,
                     _ => {}
                 }
             }
             if action == Action::DeleteSpikes {
-                self.history.retain(|reading| reading.value < SPIKE);
+                self.history.retain(|reading| !is_selected(reading));
             }
         }
         self.check().await;
 
-        if self.history.iter().all(|reading| !reading.is_lost) {
+        if self.is_intact() {
             assert_eq!(self.named, BTreeSet::new(), "all results matched their points");
         }
     }
@@ -292,26 +405,43 @@ impl<'a> World<'a> {
 #[ignore = "slow"]
 fn each_result_follows_the_true_history_or_is_named() {
     use Action::{
-        DeleteSpikes, DropSeries, LatePoint, MoveOut, MoveToRoom, Rename, Scale, ScaleAll,
+        DeleteSpikes, DropSeries, Expire, LatePoint, MergeRooms, MoveOut, MoveToRoom, Rename,
+        Scale, ScaleAll,
     };
     let openings = [
-        [(Scale, false), (Rename, false)],
-        [(DropSeries, false), (DeleteSpikes, false)],
-        [(Rename, false), (LatePoint, false)],
-        [(MoveOut, false), (ScaleAll, false)],
-        [(MoveToRoom, true), (LatePoint, false)],
+        [(Scale, ALWAYS, false), (Rename, ALWAYS, false)],
+        [(DropSeries, ALWAYS, false), (DeleteSpikes, ALWAYS, false)],
+        [(Rename, ALWAYS, false), (LatePoint, ALWAYS, false)],
+        [(MoveOut, ALWAYS, false), (ScaleAll, ALWAYS, false)],
+        [(MoveToRoom, ALWAYS, true), (LatePoint, ALWAYS, false)],
+        [(Expire, ALWAYS, false), (ScaleAll, i64::MIN..HOUR + 5, false)],
+        [(Expire, ALWAYS, false), (Scale, HOUR + 5..i64::MAX, false)],
+        [(Expire, ALWAYS, false), (MergeRooms, ALWAYS, false)],
+        [(MergeRooms, ALWAYS, true), (MergeRooms, i64::MIN..DAY + 5, false)],
     ];
-    let all = [Scale, ScaleAll, Rename, MoveToRoom, MoveOut, DeleteSpikes, DropSeries, LatePoint];
+    let all = [
+        Scale,
+        ScaleAll,
+        Rename,
+        MoveToRoom,
+        MergeRooms,
+        MoveOut,
+        DeleteSpikes,
+        DropSeries,
+        Expire,
+        LatePoint,
+    ];
 
-    for (seed, opening) in (1..).zip((0..soak(1)).flat_map(|_| openings)) {
+    for (seed, opening) in (1..).zip((0..soak(1)).flat_map(|_| openings.clone())) {
         simulated(async {
-            let (cluster, scene) = Scene::start(Plan::of(1), seed).await;
+            let (cluster, scene) = Scene::start(expiring_at_once(), seed).await;
             let mut world = World::start(&scene, seed).await;
-            for (action, is_undone) in opening {
-                world.act(action, is_undone).await;
+            for (action, times, is_undone) in opening {
+                world.act(action, times, is_undone).await;
             }
             for _ in 0..4 {
-                world.act(world.dice.one(&all).unwrap(), world.dice.below(3) == 0).await;
+                let action = world.dice.one(&all).unwrap();
+                world.act(action, world.some_times(), world.dice.below(3) == 0).await;
             }
             cluster.finish().await;
         });
@@ -324,9 +454,164 @@ async fn create(scene: &Scene, name: &str, select: &str) {
     compute_all(scene).await;
 }
 
+fn merge(tag: &'static str, old: &str, new: &str) -> Job {
+    let job = rewrite(None, |change| change.tags = [(tag.into(), Some(new.into()))].into());
+    Job { tags: vec![Condition::tag(tag, old)], ..job }
+}
+
 fn rename(old: &str, new: &str) -> Job {
-    let job = rewrite(None, |change| change.tags = [("id".into(), Some(new.into()))].into());
-    Job { tags: vec![Condition::tag("id", old)], ..job }
+    merge("id", old, new)
+}
+
+fn expiring_at_once() -> Plan {
+    Plan::of(1).configured(|_, config| {
+        config.retention_check_s = 1;
+        config.retention_grace_s = 0;
+    })
+}
+
+/// Ends the retention of the policy `a` at this second, and waits until its older shards are gone.
+async fn expire_before(scene: &Scene, edge: i64) {
+    let duration = scene.now() - edge;
+    ql(&scene.client, &format!("ALTER RETENTION POLICY a ON metrics DURATION {duration}s")).await;
+
+    let older = format!("SELECT v FROM a.m WHERE time < {}s", edge / HOUR * HOUR);
+    while !ql(&scene.client, &older).await.is_empty() {
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// The starts of the ranges that a report lists for a reason with these words, in seconds.
+fn listed(report: &QueryReport, words: &str) -> Vec<i64> {
+    let remarks = report.remarks.iter().filter(|remark| remark.why.contains(words));
+    remarks.flat_map(|remark| &remark.windows).map(|times| times.start / SECOND).collect()
+}
+
+/// Runs a test on some points and their daily sums in `b.m`. The first day's points have expired.
+fn after_expiry(points: &str, test: impl AsyncFnOnce(&Scene, Choices)) {
+    simulated(async {
+        let (cluster, scene) = Scene::start(expiring_at_once(), 1).await;
+        ql(&scene.client, "ALTER RETENTION POLICY a ON metrics SHARD DURATION 1h").await;
+        scene.put(points).await;
+        create(&scene, "daily", "SELECT sum(v) AS v INTO b.m FROM a.m GROUP BY time(1d), id").await;
+        expire_before(&scene, DAY / 2).await;
+
+        test(&scene, Choices::default()).await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_result_whose_window_a_bound_cuts_is_computed_again_or_listed() {
+    let points = format!("m v=1 1\nm v=2 7200\nm v=3 {}\nm v=4 {}", DAY + 10, DAY + 7200);
+    let before = |second: i64| i64::MIN..second * SECOND;
+    let after = |second: i64| second * SECOND..i64::MAX;
+    for (policy, times, sums, cut) in [
+        (None, before(HOUR), [30, 7], vec![0]),
+        (None, after(HOUR), [3, 70], vec![0]),
+        (None, before(DAY + HOUR), [30, 34], vec![]),
+        (None, before(DAY + 5), [30, 70], vec![DAY]),
+        (None, HOUR * SECOND..DAY * SECOND + 1, [3, 70], vec![0]),
+        (Some("b"), after(HOUR), [3, 70], vec![0]),
+    ] {
+        after_expiry(&points, async |scene, none| {
+            let tenfold = rewrite(Some("v"), |change| change.scale = "10".parse().ok());
+            let job = Job { policy: policy.map(Into::into), times, ..tenfold };
+
+            let planned = scene.dry_run(&job).await.results;
+            let done = scene.mend(&job, none).await.unwrap().advice.results;
+            let [first, second] = sums;
+            assert_eq!(scene.lines("b").await, format!("m v={first} 0\nm v={second} {DAY}\n"));
+            for reports in [planned, done] {
+                let all =
+                    |words| reports.iter().flat_map(|own| listed(own, words)).collect::<Vec<_>>();
+                assert_eq!(all(CUT), cut, "{job:?}");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_cut_window_without_a_changed_point_casts_no_doubt_on_later_results() {
+    on_one_node(async |scene, none| {
+        scene.put("m,id=x v=1 1\nm,id=x v=2 3700").await;
+        create(scene, "hourly", "SELECT sum(v) AS v INTO b.hours FROM a.m GROUP BY time(1h), *")
+            .await;
+        create(scene, "daily", "SELECT sum(v) AS v INTO b.days FROM b.hours GROUP BY time(1d), *")
+            .await;
+
+        let job = Job { times: 0..3_650 * SECOND, ..rename("x", "y") };
+        let reports = scene.mend(&job, none).await.unwrap().advice.results;
+        assert_eq!(listed(&reports[0], UNCHANGED), [HOUR]);
+        assert!(reports[1].remarks.is_empty(), "{reports:?}");
+        assert_eq!(ql(&scene.client, "SELECT v FROM b.days GROUP BY *").await, "x 0 2.0\ny 0 1.0");
+    });
+}
+
+#[test]
+fn results_that_collide_in_a_window_that_is_computed_again_need_no_decision() {
+    for on_conflict in [None, Some(OnConflict::Skip), Some(OnConflict::Overwrite)] {
+        on_one_node(async |scene, none| {
+            scene.put("m,id=x v=1 1\nm,id=y v=2 2").await;
+            create(scene, "sums", "SELECT sum(v) AS s INTO b.m FROM a.m GROUP BY time(1h), *")
+                .await;
+            // By its name, this field could be a result of the first query too.
+            create(scene, "peaks", "SELECT max(v) AS s_max INTO b.m FROM a.m GROUP BY time(1h), *")
+                .await;
+            let before = scene.lines("b").await;
+
+            let job = rename("x", "y");
+            let outcome = scene.mend(&job, Choices { on_conflict, ..none }).await.unwrap();
+            assert_eq!(scene.lines("b").await, "m,id=y s=3,s_max=2 0\n");
+            assert_eq!(outcome.left, 0);
+            assert!(outcome.advice.results.iter().all(|own| own.remarks.is_empty()), "{outcome:?}");
+
+            scene.undo(&|_, _, _| {}).await.unwrap();
+            assert_eq!(scene.lines("b").await, before);
+        });
+    }
+}
+
+#[test]
+fn other_results_that_collide_stop_the_command_and_are_listed() {
+    // Two equal totals are two parts of a whole too.
+    for (old, way, kept) in [
+        (1, OnConflict::Overwrite, "m,id=y v=1 0\n"),
+        (100, OnConflict::Overwrite, "m,id=y v=100 0\n"),
+        (1, OnConflict::Skip, "m,id=x v=1 0\nm,id=y v=100 0\n"),
+    ] {
+        let points =
+            format!("m,id=x v={old} 1\nm,id=y v=100 2\nm,id=x v=1 {DAY}\nm,id=y v=5 {}", DAY + 1);
+        after_expiry(&points, async |scene, none| {
+            create(scene, "house", "SELECT sum(v) AS v INTO b.house FROM b.m GROUP BY time(1d)")
+                .await;
+            let job = rename("x", "y");
+            stops(scene.mend(&job, none).await, "results of a continuous query would collide");
+            stops(scene.mend(&job, none).await, NOT_ADDED);
+            assert_eq!(listed(&scene.dry_run(&job).await.results[0], NOT_ADDED), [0]);
+
+            let choices = Choices { on_conflict: Some(way), ..none };
+            let reports = scene.mend(&job, choices).await.unwrap().advice.results;
+            assert!(scene.lines("b").await.ends_with(&format!("{kept}m,id=y v=6 {DAY}\n")));
+            assert_eq!(listed(&reports[0], NOT_ADDED), [0]);
+
+            // The total of all series has lost the overwritten part.
+            let is_total_named = listed(&reports[1], "results of another query") == [0];
+            assert_eq!(is_total_named, way == OnConflict::Overwrite, "{reports:?}");
+        });
+    }
+}
+
+#[test]
+fn a_field_beside_a_selector_follows_the_selected_point() {
+    on_one_node(async |scene, none| {
+        scene.put("m w=65535,volts=0.5 1\nm w=900,volts=224 2").await;
+        create(scene, "c", "SELECT max(w) AS peak, volts INTO b.peaks FROM a.m GROUP BY time(1h)")
+            .await;
+
+        scene.mend(&delete_where(Some("w"), "w > 6000"), none).await.unwrap();
+        assert_eq!(ql(&scene.client, "SELECT peak, volts FROM b.peaks").await, "0 900.0 224.0");
+    });
 }
 
 #[test]

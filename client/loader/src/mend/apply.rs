@@ -116,7 +116,7 @@ impl Mend<'_> {
         }
 
         self.step("finishing");
-        let left = match procedure {
+        let mut left = match procedure {
             RewriteProcedure::Relocate => self.left_by_relocation().await?,
             RewriteProcedure::Overwrite => self.left_by_overwrite().await?,
             RewriteProcedure::Retype(_) => 0,
@@ -128,6 +128,12 @@ impl Mend<'_> {
         };
         let advice = self.correct_results(RunDirection::Apply, &RestoredWindows::new()).await?;
         results.extend(advice.results);
+
+        // A result that was skipped for a collision is gone once its window is computed again.
+        if left > 0 && self.job().moves_values() && !results.is_empty() {
+            left = left.min(self.left_by_relocation().await?);
+        }
+
         let advice = Advice { reruns, results, conversions: advice.conversions };
         self.finish(RewriteStage::Finished).await?;
         Ok(Outcome { left, unwritten: self.state.unwritten, advice })

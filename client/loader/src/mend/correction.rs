@@ -248,7 +248,8 @@ impl Mend<'_> {
             let recent = query.schedule.window(now - LATE_POINT_RANGE).start..i64::MAX;
             self.correct(&mut correction, &plan.matched.within(recent).collect(), true).await?;
 
-            self.add_dependent(defined, &plan.impact, &dependent, &mut kept).await?;
+            kept.extend(plan.listed.clone());
+            self.add_dependent(defined, plan, &dependent, &mut kept).await?;
             advice.results.push(QueryReport {
                 computed,
                 removed,

@@ -93,6 +93,9 @@ pub(super) struct QueryImpact {
     pub(super) inputs: BTreeSet<ChangedField>,
     /// The windows from which values move to a place that the query does not read.
     pub(super) moved_out: WindowSet,
+    /// The values that would move to the place of a result, by their old names.
+    #[serde(skip)]
+    pub(super) collisions: BTreeMap<SeriesField, Vec<i64>>,
 }
 
 impl QueryImpact {
@@ -157,6 +160,21 @@ pub(super) struct QueryImpacts(pub(super) Vec<(Arc<ClusterQuery>, QueryImpact)>)
 impl QueryImpacts {
     pub(super) fn new(queries: Vec<Arc<ClusterQuery>>) -> Self {
         Self(queries.into_iter().map(|defined| (defined, QueryImpact::default())).collect())
+    }
+
+    /// Returns the impacts on the queries that may write a track in `place`.
+    pub(super) fn of_writers(
+        &mut self,
+        place: &Place,
+        track: &SeriesField,
+    ) -> Vec<&mut QueryImpact> {
+        let measurement = measurement_name(&track.series);
+        let field = String::from_utf8_lossy(&track.field);
+        let writers = self
+            .0
+            .iter_mut()
+            .filter(|(defined, _)| defined.query.writes(place, &measurement, Some(&field)));
+        writers.map(|(_, impact)| impact).collect()
     }
 
     /// Adds values that are written or deleted in `place`.

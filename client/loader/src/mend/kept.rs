@@ -1,7 +1,7 @@
 //! Names the results of a continuous query that a command leaves as they are.
 //!
-//! Invariant: a result that may be wrong after the command is named, unless the command's own
-//! selectors have changed it.
+//! Invariant: a result that may be wrong after the command is named. The command's own selectors
+//! leave a result right, unless `--from` or `--to` cuts its window, or it collides with another.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,11 +17,12 @@ use quorate_protocol::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Error, Mend, Result,
+    Error, Mend, OnConflict, Result,
     compare::{ResultFilter, StoredResult},
     evidence::tests_only_kept_tags,
     followers::ClusterQuery,
     impact::{ChangedField, QueryImpact, WindowsBySeries},
+    matching::QueryPlan,
     points::{SeriesField, covering_range, measurement_name},
     senders::EARLIEST_ROUNDED_WRITE,
     side::StorageLocation,
@@ -41,6 +42,12 @@ pub(super) enum KeptResultReason {
     Emptied,
     /// The result may be computed again, but from results that stay.
     Dependent,
+    /// `--from` or `--to` cuts the window.
+    Cut,
+    /// The same, but the result still has its points, and the command changes neither.
+    CutUnchanged,
+    /// Another result meets this one at its new name.
+    Collided,
 }
 
 impl KeptResultReason {
@@ -65,6 +72,14 @@ impl KeptResultReason {
             Self::Dependent => {
                 "they are computed from results of another query that were not computed again"
             }
+            Self::Cut => "--from or --to cuts the window, which is not computed again",
+            Self::CutUnchanged => {
+                "the command changes no point of the window, which --from or --to cuts"
+            }
+            Self::Collided => {
+                "two results collide in a window that is not computed again, and --on-conflict \
+                 overwrite keeps one of the two results and does not add them"
+            }
         };
         text.to_owned()
     }
@@ -75,7 +90,7 @@ impl KeptResultReason {
 pub(super) struct KeptResults {
     pub(super) results: WindowsBySeries,
     fields: BTreeSet<String>,
-    count: u64,
+    pub(super) count: u64,
 }
 
 impl KeptResults {
@@ -87,6 +102,12 @@ impl KeptResults {
 }
 
 pub(super) type KeptByReason = BTreeMap<KeptResultReason, KeptResults>;
+
+/// The results that may be wrong, and so cast doubt on those that are computed from them.
+pub(super) fn doubtful(kept: &KeptByReason) -> impl Iterator<Item = &WindowsBySeries> {
+    let doubtful = kept.iter().filter(|(reason, _)| **reason != KeptResultReason::CutUnchanged);
+    doubtful.map(|(_, own)| &own.results)
+}
 
 /// What a command does to the results of one continuous query.
 #[derive(Clone, Debug)]
@@ -124,7 +145,10 @@ impl QueryReport {
             fields: kept.fields.iter().cloned().collect(),
             windows: kept.results.windows().iter().collect(),
             why: reason.description(),
-            stays: *reason != KeptResultReason::Dependent,
+            stays: !matches!(
+                reason,
+                KeptResultReason::Dependent | KeptResultReason::Cut | KeptResultReason::Collided
+            ),
         });
 
         let (_, policy) = defined.query.target();
@@ -160,17 +184,14 @@ pub(super) struct OwnSelectors {
 
 impl OwnSelectors {
     pub(super) fn select(&self, track: &SeriesField, time: i64) -> bool {
-        self.times.contains(&time)
-            && self.field.as_ref().is_none_or(|field| track.field == *field)
-            && self.measurements.contains(&measurement_name(&track.series))
-            && self.tags.decide(&track.series) == Some(true)
+        self.times.contains(&time) && self.select_track(track)
     }
 
-    /// Whether they select a result together with all times of its window.
-    pub(super) fn select_whole(&self, query: &Query, track: &SeriesField, time: i64) -> bool {
-        !self.measurements.is_empty()
-            && self.select(track, time)
-            && query.schedule.window(time).end <= self.times.end
+    /// Whether they select this series and field at some time.
+    fn select_track(&self, track: &SeriesField) -> bool {
+        self.field.as_ref().is_none_or(|field| track.field == *field)
+            && self.measurements.contains(&measurement_name(&track.series))
+            && self.tags.decide(&track.series) == Some(true)
     }
 
     pub(super) fn select_any(&self) -> bool {
@@ -208,23 +229,58 @@ impl Mend<'_> {
         })
     }
 
-    /// Finds the stored results that the job would have affected if their points still existed.
-    pub(super) async fn results_without_points(
+    /// Returns the sources that the job names, for a query of which it changes no point. Their
+    /// points may have expired, while the job changes other values, such as some of the results.
+    pub(super) fn emptied_sources(&self, query: &Query) -> Result<BTreeSet<ChangedField>> {
+        let job = self.job();
+        let mut sources = BTreeSet::new();
+        let applies = job.filter.is_none() && !self.is_empty();
+        let Some(measurement) = job.measurement.as_ref().filter(|_| applies) else {
+            return Ok(sources);
+        };
+
+        for policy in self.policies()? {
+            // A wildcard would read any field, also one that only the results have.
+            let exists =
+                job.field.is_none() || self.field_in(&self.client.map(), &policy).is_some();
+            if exists && query.reads((&job.database, &policy), measurement, job.field.as_deref()) {
+                sources.insert(ChangedField {
+                    place: self.place(&policy),
+                    measurement: measurement.clone(),
+                    field: job.field.clone(),
+                });
+            }
+        }
+        Ok(sources)
+    }
+
+    /// Finds the stored results that the job would have affected if their points still existed, and
+    /// those whose window `--from` or `--to` cuts, unless `plan` computes them again.
+    pub(super) async fn unreached_results(
         &self,
         defined: &ClusterQuery,
-        impact: &QueryImpact,
-        unexpired_from: i64,
-    ) -> Result<KeptResults> {
+        plan: &QueryPlan,
+    ) -> Result<KeptByReason> {
         let job = self.job();
         let query = &defined.query;
-        let mut older = KeptResults::default();
-        if self.is_irrelevant_to(defined) {
-            return Ok(older);
+        let impact = &plan.impact;
+        let selectors = self.own_selectors(query)?;
+        let is_relevant = !self.is_irrelevant_to(defined);
+        let mut kept = KeptByReason::new();
+        if !is_relevant && !selectors.select_any() {
+            return Ok(kept);
         }
+
+        // A result has the time at which its window begins, which may be before `--from`.
+        let (database, policy) = query.target();
+        let horizon = StorageLocation { client: self.client, database, policy, field: None }
+            .earliest_accepted_time();
+        let first = query.schedule.window(job.times.start).start;
+        let times = first.max(horizon)..job.times.end.min(self.now());
 
         let kept_tags = job.tags.iter().filter(|tag| tests_only_kept_tags(tag, query));
         let kept_tags: Vec<Condition> = kept_tags.cloned().collect();
-        let spans = self.spans_of_points(query, impact, &kept_tags).await?;
+        let spans = self.spans_of_points(query, impact, &kept_tags, first).await?;
 
         // If the job changes all points of a series of results, its other windows have none.
         let is_direct = |input: &ChangedField| {
@@ -241,44 +297,58 @@ impl Mend<'_> {
         let settled_until = self.now() + EARLIEST_ROUNDED_WRITE;
 
         let tags = Matcher::new(&Condition::All(kept_tags)).map_err(Error::new)?;
-        let selectors = self.own_selectors(query)?;
         let mut visit = |track: &SeriesField, time, stored: StoredResult| {
             let series = defined.project(&track.series);
             let window = query.schedule.window(time);
+            let is_cut = window.start < job.times.start || job.times.end < window.end;
             let is_in_gap = changes_all_points
+                && !is_cut
                 && window.end < settled_until.min(job.times.end)
                 && impact.results.0.contains_key(&series);
             let is_outside = spans.get(&series).is_none_or(|span| !span.contains(&time));
             let has_no_points = (is_outside || is_in_gap) && !query.may_be_filler(&stored.value);
+            let lacks_points = has_no_points || time < plan.unexpired_from;
 
-            if (has_no_points || time < unexpired_from)
-                && !impact.results.has(&series, time)
+            let is_selected = selectors.select(track, time);
+            let is_changed = is_selected || impact.results.has(&series, time);
+            let reason = match (is_cut, is_changed, lacks_points) {
+                (true, false, false) => KeptResultReason::CutUnchanged,
+                (true, ..) => KeptResultReason::Cut,
+                (false, false, true) => KeptResultReason::Older,
+                (false, ..) => return,
+            };
+
+            let is_derived = is_relevant
                 && tags.decide(&series) == Some(true)
-                && !selectors.select_whole(query, track, time)
-            {
-                older.add(query, track, time);
+                && impact.concerns(query, &track.field);
+            let is_concerned = is_derived || selectors.select_track(track);
+            if is_concerned && !plan.computes(&series, &track.field, time) {
+                let kept = kept.entry(reason).or_default();
+                kept.add(query, track, time);
+
+                // Later queries read a selected result under its new name.
+                if is_selected && let Ok(moved) = job.target_series(&track.series) {
+                    kept.results.add(&moved, [window]);
+                }
             }
         };
 
         let names = impact.inputs.iter().map(|input| query.result_measurement(&input.measurement));
-        let measurements = names.map(str::to_owned).collect();
+        let measurements = names.map(str::to_owned).chain(selectors.measurements.clone()).collect();
         let selection = Selection { measurements, ..Selection::default() };
-        let (database, policy) = query.target();
-        let horizon = StorageLocation { client: self.client, database, policy, field: None }
-            .earliest_accepted_time();
-        let times = job.times.start.max(horizon)..job.times.end.min(self.now());
-        let mut filter = ResultFilter::selected(defined, selection).concerning(impact);
+        let mut filter = ResultFilter::selected(defined, selection);
         filter.read_stored(self.client, &times, &mut visit).await?;
-        Ok(older)
+        Ok(kept)
     }
 
     /// For each series of results, returns the windows from its first source point to its last one,
-    /// within the times of the job.
+    /// between `from` and the end of the job's times.
     async fn spans_of_points(
         &self,
         query: &Query,
         impact: &QueryImpact,
         tags: &[Condition],
+        from: i64,
     ) -> Result<BTreeMap<Bytes, Range<i64>>> {
         let times = &self.job().times;
         let map = self.client.map();
@@ -297,7 +367,7 @@ impl Mend<'_> {
                 measurement: Some(measurement.clone().into()),
                 fields: field.iter().cloned().map(Bytes::from).collect(),
                 condition: tags.iter().cloned().reduce(Condition::and),
-                from: times.start,
+                from,
                 to: if is_bounded { query.schedule.window(times.end).end } else { i64::MAX },
                 ..Read::all(database)
             };
@@ -317,28 +387,68 @@ impl Mend<'_> {
         Ok(spans)
     }
 
+    /// Returns the collisions among the results of `plan` that are conflicts, because no plan
+    /// computes both results again. Names do not always tell which query has written a result.
+    pub(super) fn conflicting_results(
+        &self,
+        query: &Query,
+        plan: &QueryPlan,
+        plans: &[QueryPlan],
+    ) -> Result<KeptResults> {
+        let is_computed = |track: &SeriesField, time| {
+            plans.iter().any(|own| {
+                own.target == plan.target && own.computes(&track.series, &track.field, time)
+            })
+        };
+
+        let mut conflicts = KeptResults::default();
+        for (source, times) in &plan.impact.collisions {
+            let target = self.job().target(source)?;
+            for &time in times {
+                if !is_computed(source, time) || !is_computed(&target, time) {
+                    conflicts.add(query, &target, time);
+                    conflicts.results.add(&source.series, [query.schedule.window(time)]);
+                }
+            }
+        }
+        Ok(conflicts)
+    }
+
+    pub(super) fn has_conflicting_results(&self) -> bool {
+        let mut plans = self.plans.iter().flat_map(|plans| plans.iter());
+        plans.any(|plan| plan.listed.contains_key(&KeptResultReason::Collided))
+    }
+
     /// Adds the stored results to `kept` that are computed from results which stay, unless they are
     /// named already.
     pub(super) async fn add_dependent(
         &self,
         defined: &ClusterQuery,
-        impact: &QueryImpact,
+        plan: &QueryPlan,
         dependent: &WindowsBySeries,
         kept: &mut KeptByReason,
     ) -> Result<()> {
+        // An overwritten result is missing even from a total that ignores its tags.
+        let overwrites = self.choices.on_conflict == Some(OnConflict::Overwrite)
+            && self.has_conflicting_results();
+        let is_relevant = overwrites || !self.is_irrelevant_to(defined);
         let times = dependent.windows().iter().reduce(covering_range);
-        let Some(times) = times.filter(|_| !self.is_irrelevant_to(defined)) else { return Ok(()) };
+        let Some(times) = times.filter(|_| is_relevant) else { return Ok(()) };
 
         let query = &defined.query;
         let selectors = self.own_selectors(query)?;
         let mut found = KeptResults::default();
         let mut visit = |track: &SeriesField, time, _| {
-            let is_named = kept.values().any(|named| named.results.has(&track.series, time));
-            if !is_named && !selectors.select_whole(query, track, time) {
+            let is_named = doubtful(kept).any(|named| named.has(&track.series, time));
+
+            // A computation replaces the value that the selectors have given a result.
+            let follows_selectors =
+                selectors.select(track, time) && !plan.computes(&track.series, &track.field, time);
+            if !is_named && !follows_selectors {
                 found.add(query, track, time);
             }
         };
-        let mut filter = ResultFilter::affected(defined, impact, dependent);
+        let mut filter = ResultFilter::affected(defined, &plan.impact, dependent);
         filter.read_stored(self.client, &times, &mut visit).await?;
 
         kept.insert(KeptResultReason::Dependent, found);

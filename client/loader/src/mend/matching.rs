@@ -21,7 +21,7 @@ use super::{
     impact::{ChangedField, QueryImpact, QueryImpacts, WindowsBySeries},
     job::RewriteProcedure,
     journal::SavedFile,
-    kept::{KeptByReason, KeptResultReason, KeptResults, OwnSelectors, QueryReport},
+    kept::{KeptByReason, KeptResultReason, KeptResults, OwnSelectors, QueryReport, doubtful},
     points::{PointSet, SeriesField},
     side::StorageLocation,
     state::RewriteStage,
@@ -56,10 +56,21 @@ pub(super) struct QueryPlan {
     pub(super) fields: BTreeSet<Bytes>,
     /// The start of the first window whose source had not begun to expire.
     pub(super) unexpired_from: i64,
+    /// The results without points, in a plan of 0.1.10.
     pub(super) older: KeptResults,
+    /// The results that are listed whatever a comparison with their points shows.
+    #[serde(default)]
+    pub(super) listed: KeptByReason,
 }
 
 impl QueryPlan {
+    /// Whether this result is computed again.
+    pub(super) fn computes(&self, series: &Bytes, field: &Bytes, time: i64) -> bool {
+        self.matched.contains(time)
+            && self.fields.contains(field)
+            && self.impact.results.has(series, time)
+    }
+
     /// Returns the reason why a window stays, whatever its results are.
     pub(super) fn obstacle(&self, defined: &ClusterQuery, start: i64) -> Option<KeptResultReason> {
         if defined.reads_itself {
@@ -90,8 +101,8 @@ impl KeptUpstreamResults {
     pub(super) fn dependent(&self, query: &Query) -> WindowsBySeries {
         let mut dependent = WindowsBySeries::default();
         for (feeder, kept) in self.0.iter().filter(|(feeder, _)| feeder.query.feeds(query)) {
-            for own in kept.values() {
-                dependent.add_dependent(query, feeder.query.target(), &own.results);
+            for results in doubtful(kept) {
+                dependent.add_dependent(query, feeder.query.target(), results);
             }
         }
         dependent
@@ -117,37 +128,56 @@ impl Mend<'_> {
             RunDirection::Undo => self.journal.files.plans(RunDirection::Apply)?,
         };
         let backfilled = self.job().backfill.as_ref().map(|backfill| backfill.query);
+        let uses_selectors = direction == RunDirection::Apply && backfilled.is_none();
         let mut plans = Vec::new();
-        let mut upstream = KeptUpstreamResults::default();
+        let mut comparisons = Vec::new();
         open.reverse();
-        while let Some((defined, impact)) = open.pop() {
-            if impact.inputs.is_empty() || backfilled == Some(defined.id) {
+        while let Some((defined, mut impact)) = open.pop() {
+            let query = &defined.query;
+            if uses_selectors && impact.inputs.is_empty() {
+                impact.inputs = self.emptied_sources(query)?;
+            }
+
+            let is_affected = !impact.inputs.is_empty() || !impact.collisions.is_empty();
+            let may_cut = uses_selectors
+                && self.job().times != (i64::MIN..i64::MAX)
+                && self.writes_results_of(query);
+            if !(is_affected || may_cut) || backfilled == Some(defined.id) {
                 continue;
             }
 
-            let query = &defined.query;
             let of_run = of_run.iter().flatten().find(|plan| plan.query == defined.id);
             let mut plan = self.initial_plan(&defined, impact).await?;
             let mut kept = KeptByReason::new();
             let computed = self.find_matched(&defined, &mut plan, of_run, &mut kept).await?;
-            if direction == RunDirection::Apply && backfilled.is_none() {
-                let older =
-                    self.results_without_points(&defined, &plan.impact, plan.unexpired_from);
-                plan.older = older.await?;
-                kept.insert(KeptResultReason::Older, plan.older.clone());
+            if uses_selectors {
+                plan.listed = self.unreached_results(&defined, &plan).await?;
             }
-            self.add_dependent(&defined, &plan.impact, &upstream.dependent(query), &mut kept)
-                .await?;
 
             for (follower, impact) in open.iter_mut().filter(|(own, _)| query.feeds(&own.query)) {
                 self.pass_on(query, &plan, &follower.query, impact);
             }
-            reports.push(QueryReport { computed, ..QueryReport::new(&defined, &kept) });
-            upstream.push(&defined, kept);
+            comparisons.push((defined, kept, computed));
             plans.push(plan);
         }
 
-        self.plans = Some(plans.into());
+        for (index, (defined, ..)) in comparisons.iter().enumerate() {
+            let conflicts = self.conflicting_results(&defined.query, &plans[index], &plans)?;
+            if conflicts.count > 0 {
+                plans[index].listed.insert(KeptResultReason::Collided, conflicts);
+            }
+        }
+        let plans: Arc<[QueryPlan]> = plans.into();
+        self.plans = Some(Arc::clone(&plans));
+
+        let mut upstream = KeptUpstreamResults::default();
+        for (plan, (defined, mut kept, computed)) in plans.iter().zip(comparisons) {
+            kept.extend(plan.listed.clone());
+            self.add_dependent(&defined, plan, &upstream.dependent(&defined.query), &mut kept)
+                .await?;
+            reports.push(QueryReport { computed, ..QueryReport::new(&defined, &kept) });
+            upstream.push(&defined, kept);
+        }
         Ok(reports)
     }
 
@@ -261,8 +291,7 @@ impl Mend<'_> {
 
                 let stored = || results.iter().filter(|(_, pair)| pair.stored.is_some());
                 let is_selected = stored().next().is_some()
-                    && stored()
-                        .all(|((track, time), _)| selectors.select_whole(query, track, *time));
+                    && stored().all(|((track, time), _)| selectors.select(track, *time));
                 if is_selected {
                     unlisted.add(window.clone());
                 }
@@ -415,11 +444,7 @@ impl Mend<'_> {
         let place = (location.database.to_owned(), location.policy.to_owned());
         let plans: Vec<&QueryPlan> = plans.filter(|plan| plan.target == place).collect();
         points.filter(&|track, time| {
-            !plans.iter().any(|plan| {
-                plan.matched.contains(time)
-                    && plan.fields.contains(&track.field)
-                    && plan.impact.results.has(&track.series, time)
-            })
+            !plans.iter().any(|plan| plan.computes(&track.series, &track.field, time))
         })
     }
 

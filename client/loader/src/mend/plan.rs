@@ -13,6 +13,7 @@ use quorate_protocol::point::Value;
 use super::{
     Choices, Job, OnConflict, Preview, Result,
     convert::{ConversionError, convert},
+    impact::QueryImpacts,
     job::RewriteProcedure,
     points::{PointSet, PointSetBuilder, SeriesField, TimedValue},
     preview::ValueProblem,
@@ -39,6 +40,9 @@ pub(super) struct PiecePlanner<'a> {
     /// The values that may be scaled already.
     pub(super) suspects: &'a SuspectValues,
     pub(super) preview: &'a mut Preview,
+    /// Receives the collisions of results, which are judged once their queries have plans. They
+    /// stay in place without `overwrite`, in case their window cannot be computed after all.
+    pub(super) impacts: &'a mut QueryImpacts,
 }
 
 impl PiecePlanner<'_> {
@@ -48,6 +52,7 @@ impl PiecePlanner<'_> {
         let taken = self.taken;
         // Only a change of tags can give two series one target.
         let may_merge = self.job.change.as_ref().is_some_and(|change| !change.tags.is_empty());
+        let place = (self.job.database.clone(), self.job.target_policy(self.policy).to_owned());
 
         // The times at which each target already gets a value from this piece.
         let mut filled = BTreeMap::<SeriesField, HashSet<i64>>::new();
@@ -58,17 +63,33 @@ impl PiecePlanner<'_> {
             let mut stored = taken.cursor(&target);
             let mut new = Vec::with_capacity(values.len());
             let mut left = Vec::new();
+            let mut collisions = Vec::new();
+
+            // The annotations of two merged points do not count as a separate conflict.
+            let is_companion = self.job.moves_companion(&track.field);
+            let is_result = !is_companion && !self.impacts.of_writers(&place, &target).is_empty();
+            // The totals of two series are two parts of a whole, even if they are equal.
+            let joins_results = is_result && target.series != track.series;
 
             for timed in values {
                 let value = self.convert(track, timed).filter(|value| {
-                    // The annotations of two merged points do not count as a separate conflict.
-                    if filled.contains(&timed.time) && !self.job.moves_companion(&track.field) {
-                        self.overwrites(ValueProblem::Merged, track, timed)
-                    } else if stored.at(timed.time).is_some_and(|other| other != value) {
-                        self.overwrites(ValueProblem::Taken, track, timed)
+                    let problem = if filled.contains(&timed.time) && !is_companion {
+                        ValueProblem::Merged
+                    } else if stored
+                        .at(timed.time)
+                        .is_some_and(|other| joins_results || other != value)
+                    {
+                        ValueProblem::Taken
                     } else {
-                        true
+                        return true;
+                    };
+
+                    if is_result {
+                        collisions.push(timed.time);
+                    } else {
+                        self.preview.record_problem(problem, track, timed);
                     }
+                    self.choices.on_conflict == Some(OnConflict::Overwrite)
                 });
 
                 let Some(value) = value else {
@@ -81,6 +102,11 @@ impl PiecePlanner<'_> {
                 new.push(TimedValue { time: timed.time, value });
             }
 
+            if !collisions.is_empty() {
+                for impact in self.impacts.of_writers(&place, &target) {
+                    impact.collisions.entry(track.clone()).or_default().extend(&collisions);
+                }
+            }
             after.add(target, new);
             skipped.add(track.clone(), left);
         }
@@ -131,16 +157,5 @@ impl PiecePlanner<'_> {
                 convert(&timed.value, scale, kind, self.choices.round).ok()
             }
         }
-    }
-
-    /// Records a conflict, and returns whether the value is written anyway.
-    fn overwrites(
-        &mut self,
-        problem: ValueProblem,
-        track: &SeriesField,
-        timed: &TimedValue,
-    ) -> bool {
-        self.preview.record_problem(problem, track, timed);
-        self.choices.on_conflict == Some(OnConflict::Overwrite)
     }
 }

@@ -201,6 +201,25 @@ impl Mend<'_> {
         }
     }
 
+    /// Adds an obstacle if results collide in a window that is not computed again, unless a flag
+    /// decides. The reports on their queries list them.
+    pub(super) fn report_conflicting_results(&mut self, preview: &mut Preview) {
+        if !self.has_conflicting_results() {
+            return;
+        }
+
+        let remedies = self.remedies(ValueProblem::Taken);
+        if let Some(given) = remedies.into_iter().find(|remedy| remedy.is_given) {
+            self.state.decisions.get_or_insert_default().insert(ValueProblem::Taken, given.flag);
+            return;
+        }
+        preview.obstacles.push(
+            Error::new("results of a continuous query would collide, and are not computed again")
+                .help("--on-conflict skip leaves them as they are")
+                .help("--on-conflict overwrite keeps one of the two results and does not add them"),
+        );
+    }
+
     /// Adds an obstacle if the saved values depend on flags that this command lacks or contradicts.
     pub(super) fn check_same_decisions(&self, preview: &mut Preview) -> Result<()> {
         let decisions = match &self.state.decisions {

@@ -145,9 +145,13 @@ impl Mend<'_> {
         if self.is_resumed {
             return self.with_saved_plans(preview).await;
         }
-        if self.choices.dry_run || preview.obstacles.is_empty() {
+
+        // A stop lists the colliding results too, because one flag decides on them and on points.
+        let has_collisions = impacts.0.iter().any(|(_, impact)| !impact.collisions.is_empty());
+        if self.choices.dry_run || preview.obstacles.is_empty() || has_collisions {
             preview.results = self.plan_deferred(&mut impacts).await?;
             preview.results.extend(self.plan_results(RunDirection::Apply, impacts).await?);
+            self.report_conflicting_results(&mut preview);
         }
         Ok(preview)
     }
@@ -345,8 +349,7 @@ impl Mend<'_> {
                     policy_survey.unsettled.hold_back(&mut found.selected, &mut found.others);
                 let suspects =
                     survey.scalings.suspects(self.source(policy), &found.selected).await?;
-                let after =
-                    self.plan_piece(policy_survey, &mut found, &suspects, &mut survey.preview)?;
+                let after = self.plan_piece(policy_survey, &mut found, &suspects, survey)?;
                 if found.selected.is_empty() && after.is_empty() {
                     continue;
                 }
@@ -468,9 +471,10 @@ impl Mend<'_> {
         policy_survey: &PolicySurvey<'_>,
         found: &mut PieceValues,
         suspects: &SuspectValues,
-        preview: &mut Preview,
+        survey: &mut RewriteSurvey,
     ) -> Result<PointSet> {
         let job = self.job();
+        let RewriteSurvey { preview, impacts, .. } = survey;
         if job.change.is_none() {
             self.add_examples(&found.selected, &PointSet::default(), preview)?;
             return Ok(PointSet::default());
@@ -485,6 +489,7 @@ impl Mend<'_> {
             taken: &found.taken,
             suspects,
             preview,
+            impacts,
         };
         let PiecePlan { mut after, skipped } = planner.plan(&found.selected)?;
 

@@ -248,6 +248,12 @@ impl<'a> RewriteConsole<'a> {
             return self.finish_step(preview.check()).map(|()| None);
         }
 
+        // A flag that resolves an obstacle may decide on results too.
+        if !preview.obstacles.is_empty() {
+            for line in result_lines(&preview.results, AdviceTense::Planned) {
+                tell(&line);
+            }
+        }
         self.finish_step(preview.check())?;
         if !self.procedure.yes && std::io::stdin().is_terminal() {
             tell(&text);
