@@ -539,3 +539,30 @@ fn a_node_does_not_leave_while_the_other_owner_of_a_shard_cannot_pull_from_it() 
         cluster.finish().await;
     });
 }
+
+#[test]
+fn a_stopped_member_of_the_first_protocol_does_not_let_a_node_leave_with_the_last_copy() {
+    const FOUR: NodeId = NodeId(4);
+    simulated(async {
+        let mut cluster = Cluster::simulated(4, 525).await;
+        let client = cluster.client().await;
+        cluster.stop(FOUR).await;
+        cluster.set_minor(FOUR, 0);
+        cluster.restart(FOUR).await;
+        wait_healthy(&client, &cluster.ids()).await;
+
+        create_database(&client, "db", 2).await;
+        let points: Vec<_> = (0..16).map(|n| sample(0, n)).collect();
+        write(&client, "db", &points, &WriteOptions::at(Level::All), &Ledger::new()).await.unwrap();
+        let map = client.map();
+        let mut owners = map.shards().map(|place| &place.shard.owners);
+        let shared = owners.find(|owners| owners.contains(&FOUR)).unwrap();
+        let last = shared.iter().copied().find(|owner| *owner != FOUR).unwrap();
+
+        cluster.stop(FOUR).await;
+        sleep(Duration::from_secs(10)).await;
+        let refused = client.change(Change::LeaveNode { node: last }).await.unwrap_err();
+        assert!(refused.to_string().contains("none of its other replicas is up"), "{refused}");
+        cluster.finish().await;
+    });
+}

@@ -191,9 +191,10 @@ impl NodeServices {
         node: NodeId,
     ) -> Result<(), (Code, String)> {
         // Earlier releases of the command do the copying themselves, and send `LeaveNode` even with
-        // `--yes`. Members of minor version 0 can neither pull rows nor apply `Leave`, which is the
-        // way to override this rule.
-        let can_spread = self.cx.meta.all_speak(&self.cx.meta.map(), Repair::MINOR);
+        // `--yes`. Members of minor version 0 cannot pull rows, so the command does the copying
+        // while one of them runs.
+        let connections = self.cx.pool.up();
+        let can_spread = connections.iter().all(|peer| peer.welcome().minor >= Repair::MINOR);
         if request.forwarded || asker.minor < SPREAD_MINOR || !can_spread {
             return Ok(());
         }
