@@ -22,6 +22,8 @@ use crate::random_faults::workload::{Chore, WEEK};
 const ARCHIVE: &str = "archive";
 /// The finished shard groups of the archive.
 const GROUPS: i64 = 5;
+/// Each wait has its own limit. This one only ends a call that hangs.
+const TOTAL_TIME_LIMIT: Duration = Duration::from_secs(20 * 60);
 
 impl Scene {
     async fn fill_archive(&self) -> String {
@@ -33,6 +35,23 @@ impl Scene {
         }
         self.client.write(ARCHIVE, &batch, self.client.options()).await.unwrap();
         export(&self.client, ARCHIVE, None).await.unwrap()
+    }
+
+    /// Waits for as long as moves keep ending. On a busy machine, the load takes most of the CPU
+    /// time that the nodes get, so each move has its own time limit.
+    async fn wait_for_moves(&self) {
+        let mut left = u64::MAX;
+        while left > 0 {
+            left = wait_for("the end of one more move", CONVERGENCE, async || {
+                tokio::time::sleep(Duration::from_millis(300)).await;
+                self.load.check();
+
+                let plan = self.client.admin().moves(TIME_LIMIT).await;
+                let plan = plan.map_err(|why| why.to_string())?;
+                if plan.count < left { Ok(plan.count) } else { Err(format!("{plan:?}")) }
+            })
+            .await;
+        }
     }
 
     /// Makes wishes, kills one of `victims` as soon as an owner has changed, and waits until the
@@ -57,6 +76,7 @@ impl Scene {
         self.tell(&format!("Kill({victim:?})"));
         self.suffer(Outage::Kill(victim.clone())).await;
         self.start_all(&victim).await;
+        self.wait_for_moves().await;
         wait_for("a settled cluster", CONVERGENCE, async || {
             tokio::time::sleep(Duration::from_millis(300)).await;
             self.load.check();
@@ -97,7 +117,7 @@ fn three_nodes_grow_to_five_and_shrink_again_while_they_are_killed() {
     for seed in (41..).take(soak_or(1, 10)) {
         eprintln!(
             "seed {seed} has passed: {}",
-            real_within(3 * CONVERGENCE, grow_and_shrink(seed))
+            real_within(TOTAL_TIME_LIMIT, grow_and_shrink(seed))
         );
     }
 }
