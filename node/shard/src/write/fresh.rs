@@ -27,6 +27,10 @@ use crate::{Config, read::fresh_index::FreshIndex};
 /// The memory of an entry besides the bytes of its batch and the index of its blocks.
 pub(crate) const ENTRY_BYTES: u64 = 192;
 
+/// A batch with up to this many measurements is searched without an index, because building one
+/// would cost more than it saves before the next fold.
+const MAX_UNINDEXED_BLOCKS: u32 = 32;
+
 /// Fresh batches are worth a fold if their weight exceeds `fold_bytes` divided by this. Folding
 /// less would make runs too small.
 const EARLY_FOLD_DIVISOR: u64 = 8;
@@ -174,6 +178,9 @@ impl FreshBatch {
 
     /// The block of the measurement with this escaped name, if the batch has it.
     pub(crate) fn block(&self, name: &[u8]) -> Option<&[u8]> {
+        if self.batch.header().measurements <= MAX_UNINDEXED_BLOCKS {
+            return self.batch.block(name);
+        }
         self.blocks.get_or_init(|| BlockIndex::new(&self.batch)).find(&self.batch, name)
     }
 
