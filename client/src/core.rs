@@ -1,9 +1,9 @@
 //! The state that all calls of a client share: connections, the map, versions, the write budget and
 //! the tasks. Everything that keeps the map is in `cluster`.
 //!
-//! Invariant: a call that needs a node or the map waits for [`ClientCore::reached`] first. The
-//! client may have started before its cluster, and its connections may have died while its process
-//! was suspended.
+//! Invariant: a call that needs a node or the map waits for [`ClientCore::reached`] first, within
+//! the call's own timeout. The client may have started before its cluster, and its connections may
+//! have died while its process was suspended.
 
 mod any_node;
 pub(crate) mod backlog;

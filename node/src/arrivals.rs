@@ -14,6 +14,7 @@
 //! - A cursor is saved only once the shard has folded all data that it had when the cursor was
 //!   advanced. At a start, the cursor is dropped if the shard has lost folded data since then.
 //! - Losing the file never loses data. It only makes the next comparisons longer.
+//! - The file has no sums of hashes, so after a start its entries are compared by their values.
 
 mod log;
 

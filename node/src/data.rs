@@ -4,8 +4,10 @@
 //! name or instance afterwards. It holds `LOCK` while it runs. The file `version` holds the highest
 //! accepted version as of the last time that the journal released records.
 //!
-//! Invariant: once a node has become a member with a directory, only this node can open it. Before
-//! that, any node may use it. All of these files have a checksum ([`checksummed_json`]).
+//! Invariants: once a node has become a member with a directory, only this node can open it. Before
+//! that, any node may use it. All of these files have a checksum ([`checksummed_json`]). Each store
+//! syncs the names of its files and directories before it answers, up to a data directory that the
+//! node has created. `tests/storage/real_syncs.rs` follows the system calls.
 
 mod background;
 pub(crate) mod checksummed_json;

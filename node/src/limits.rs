@@ -3,8 +3,9 @@
 //! Invariants: a peer's use counts against its address until its certificate is known, and against
 //! its certificate from then on. Clients never delay the cluster's own nodes. Before the handshake,
 //! a node cannot tell a member from a client, so only the limits on handshakes apply there, and
-//! those on connections afterwards. Each [`crate::server::Server`] has its own `ServerLimits`,
-//! which its sessions consult.
+//! those on connections afterwards. The limits on the connections of a node and of an address
+//! refuse no member and no admin. Each [`crate::server::Server`] has its own `ServerLimits`, which
+//! its sessions consult.
 
 mod address;
 mod config;

@@ -8,6 +8,7 @@
 //! Invariants: a forwarded request is never forwarded again. While leadership is being handed over,
 //! a proposal waits for the successor. The caller has checked that the change is allowed. The
 //! leader ends no group early while a member is silent, unless the group can end without it.
+//! Without a median of the members' clocks, nothing expires.
 
 pub(crate) mod group_end;
 pub(crate) mod group_length;

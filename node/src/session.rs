@@ -10,6 +10,7 @@
 //!   certificate ([`crate::limits`]).
 //! - If a peer breaks the protocol, its connection is closed with a reason, and no other peer is
 //!   affected.
+//! - New credentials end a session only if the peer's certificate is revoked, or its CA is dropped.
 //!
 //! [`crate::server`] runs one task for each connection (a *session*), and two for each stream.
 

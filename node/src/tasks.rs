@@ -1,8 +1,9 @@
 //! The periodic background work of a node. This file follows the map and the clocks, releases
-//! journal segments, and cleans up. Each submodule has the tasks of one further subject.
+//! journal segments, and cleans up. Each submodule has the tasks of one further subject, and
+//! [`crate::start`] spawns them all.
 //!
-//! Invariant: the tasks share their timer ticks, but no task can delay another. [`crate::start`]
-//! spawns them.
+//! Invariants: the tasks share their timer ticks, but no task can delay another. A node that has
+//! left is dialled until Raft has agreed to continue without it, and no longer.
 
 mod cardinality;
 mod checkpoint;

@@ -5,7 +5,7 @@
 //! owner's copy, and asks for the verdict.
 //!
 //! Invariants: each owner counts once. A hint counts only for [`Level::Any`]. A verdict other than
-//! [`Verdict::Waiting`] is final.
+//! [`Verdict::Waiting`] is final. A lost answer never counts as a definite failure.
 
 use std::{fmt, str::FromStr};
 

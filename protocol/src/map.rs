@@ -7,7 +7,7 @@
 //! Invariants: lists are sorted by id, and shard groups by their start. Ids are never reused. The
 //! live (not deleted) groups of a policy never overlap. A group's start and its number of shards
 //! never change. Its end can only become earlier, and never so early that a stored point falls
-//! outside the group.
+//! outside the group. Messages refer to a node by its name, and label a node's number as an id.
 
 mod compare;
 mod deletions;

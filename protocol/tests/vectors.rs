@@ -1,7 +1,8 @@
 //! Reads the frame vectors out of the specification and checks them in both directions.
 //!
 //! A `frame` vector is a whole frame and the message it carries; a `frame-invalid` vector is bytes
-//! that must be refused, with the reason. Every op has at least one vector.
+//! that must be refused, with the reason. Every op has at least one vector, and a test reads every
+//! vector of the specification.
 
 use std::{collections::BTreeSet, fs, path::Path};
 

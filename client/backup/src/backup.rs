@@ -4,8 +4,9 @@
 //! only later writes. The fields, deletions and tokens come from the metadata at the end, because
 //! the copies may include later writes. The progress of continuous queries is taken from the start.
 //!
-//! Invariant: the manifest has an index for each shard of its metadata. This run has brought each
-//! index up to date, unless the manifest lists the shard as lost.
+//! Invariants: the manifest has an index for each shard of its metadata. This run has brought each
+//! index up to date, unless the manifest lists the shard as lost. A shard that cannot be read
+//! counts as lost.
 
 mod owners;
 mod plan;

@@ -9,7 +9,8 @@
 //! with the shard's values.
 //!
 //! Invariants: every byte of every file is covered by a checksum. These types are stored, so a
-//! change to one of them needs a new format number.
+//! change to one of them needs a new format number. A manifest or an index with an image of format
+//! 2 has a format that earlier versions refuse.
 
 pub(crate) mod rows;
 

@@ -3,8 +3,10 @@
 //! Each shard is loaded into one owner, and the cluster creates the other replicas. The cluster's
 //! map holds all progress, so a restore needs no state of its own, and never writes to the backup.
 //!
-//! Invariant: the databases get their final names together, in the last step, after every replica
+//! Invariants: the databases get their final names together, in the last step, after every replica
 //! that is up has reported the digest that the snapshot records. Until then no client can use them.
+//! An image goes only to a node that may write its format, and the restore checks that before it
+//! changes anything.
 
 mod access;
 mod choose;

@@ -8,7 +8,8 @@
 //! or was refused permanently and is named in the response. If any point may still succeed, the
 //! whole request gets 503, and sending it again does not change stored points. A small request
 //! shares a batch through `shared_writers`, but only while another small request is in progress.
-//! Either way, each request gets its own outcome, with the same reasons.
+//! Either way, each request gets its own outcome, with the same reasons. A database is reported as
+//! missing only after the map was confirmed to be current.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Completes the account of an import of files. The reader of the files names each file and shard
 //! that it does not read, and this module decides what that means under the import's options.
 //!
-//! Invariant: a file or shard is left out unless the metadata proves that it was dropped, its times
-//! are past their retention, or an option of the user excludes it.
+//! Invariants: a file or shard is left out unless the metadata proves that it was dropped, its
+//! times are past their retention, or an option of the user excludes it. Only the verdict from the
+//! account claims success.
 
 use quorate_influx_files::{Policy, PolicyName, Reason, Unread};
 

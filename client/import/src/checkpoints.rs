@@ -5,8 +5,10 @@
 //! The state file records whole portions permanently. The file of this module lies beside it, holds
 //! the steps of one unfinished import of files, and is removed when that import ends.
 //!
-//! Invariant: a step is recorded only after it is done, and its key covers all that its result
+//! Invariants: a step is recorded only after it is done, and its key covers all that its result
 //! depends on. A lost or torn record only makes a later run repeat the step, so nothing is synced.
+//! A kill loses at most one bounded step of the copy. During a container's first start, that also
+//! holds for reading and comparing.
 
 use std::{
     collections::HashMap,

@@ -3,7 +3,8 @@
 //! Invariants: the number of batches in flight is limited. Every line counts as written, rejected,
 //! dropped or failed, and is reported if it was rejected or failed. Results count in the order of
 //! the input, so there is always a checkpoint before which everything has been counted and after
-//! which nothing has. Of two lines for one point, the later one wins.
+//! which nothing has. Of two lines for one point, the later one wins. A load with a state file
+//! stops at a batch that could succeed later.
 
 mod in_flight;
 mod retry;

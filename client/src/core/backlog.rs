@@ -6,10 +6,10 @@
 //! Invariants:
 //!
 //! - A part is released only if it has reached its level, and every owner that it still waits for
-//!   is slow. An owner is slow if it has not answered within `slow_after`, for this copy or for an
-//!   older copy of the same shard. So an owner that answers in time is always awaited, however full
-//!   the budget is. A slow owner first causes back-pressure for `slow_after`, which is long enough
-//!   to distinguish it from an unresponsive owner.
+//!   is slow. An owner is slow if it has not answered within `slow_after`, which is twice
+//!   `mute_after`, for this copy or for an older copy of the same shard. So an owner that answers
+//!   in time is always awaited, however full the budget is. A slow owner first causes back-pressure
+//!   for `slow_after`, which is long enough to distinguish it from an unresponsive owner.
 //! - No more parts are released than needed, oldest first. The oldest copy of each slow owner and
 //!   shard stays until it has waited `slow_after` itself, because its answer shows whether the
 //!   owner has recovered.

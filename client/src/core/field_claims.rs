@@ -4,7 +4,7 @@
 //!
 //! Invariants: a write waits only for earlier writes, and only for writes that want a different
 //! type for one of its new fields. A claim ends when it is dropped, so no write waits for an
-//! abandoned one.
+//! abandoned one. A `Writer` keeps no such order between its points.
 
 use std::{
     collections::BTreeMap,

@@ -2,7 +2,8 @@
 //! request serves all of them.
 //!
 //! Invariants: no two registered requests ask for the same item at a time. A request ends when its
-//! write has the answer or is dropped, so no write waits for an abandoned request.
+//! write has the answer or is dropped, so no write waits for an abandoned request. No write waits
+//! for a request for items that it does not need.
 
 use std::{collections::BTreeMap, sync::Mutex};
 

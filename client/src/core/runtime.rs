@@ -2,8 +2,8 @@
 //! on in a `static` or in another runtime. The client's connections and its map are then frozen in
 //! their last state.
 //!
-//! Invariant: once the runtime has dropped its tasks, the client counts as closed, and its errors
-//! name the runtime.
+//! Invariant: once the runtime has dropped its tasks, the client counts as closed, its writers take
+//! no points, and its errors name the runtime.
 
 use std::sync::{Arc, atomic::Ordering};
 

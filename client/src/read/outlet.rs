@@ -5,6 +5,8 @@
 //! application in batches, and a batch that is not full is sent whenever the merge has to wait. At
 //! most `read_ahead_bytes` of results are queued for the application, in addition to the batch that
 //! is being filled and the one that is being read. A stream that ends without an error is complete.
+//! A query reads no more than it asks for. The client's connections stay alive while the
+//! application does long computations between two series.
 
 use std::{
     future::poll_fn,

@@ -9,7 +9,7 @@
 //! Invariants: the required number of owners has answered for every series, or the read fails. If
 //! an owner fails or stalls, another owner continues after the last delivered series. At the levels
 //! quorum and all, the paired answers come from the same epoch of the shard, and from owners that
-//! know the same deletions.
+//! know the same deletions. A read that is under way follows its shard to new owners.
 
 pub(super) mod budget;
 mod failure;

@@ -6,7 +6,7 @@
 //! query.
 //!
 //! To save time, the read starts while the map is still being confirmed. It is restarted if the map
-//! has changed by then.
+//! or the connections have changed by then.
 
 use std::{pin::pin, sync::Arc};
 

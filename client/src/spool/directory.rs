@@ -1,10 +1,10 @@
 //! Opens, locks and manages the files of a spool, which is a writer's queue on disk. The directory
 //! records which cluster and database it belongs to.
 //!
-//! Invariants: a spool of another cluster, another database or a newer format is never modified.
-//! Records found on opening are made as durable as records appended later. A write that a crash
-//! left unfinished does not count as damage, and its intact records move to a new segment. Unknown
-//! entries are never opened, removed or counted.
+//! Invariants: a spool of another cluster, another database or a newer format is never modified. A
+//! directory has one writer at a time. Records found on opening are made as durable as records
+//! appended later. A write that a crash left unfinished does not count as damage, and its intact
+//! records move to a new segment. Unknown entries are never opened, removed or counted.
 
 use std::{
     io,

@@ -6,12 +6,13 @@
 //!
 //! - An owner without a live connection gets a hint at once. Any live node may keep that hint. If a
 //!   node has no space for the hint, and another owner has stored the part, the client leaves a
-//!   repair mark instead.
+//!   repair mark instead, and does not upload the hint again. A mark counts towards no level.
 //! - A busy or slow owner gets a repair mark instead, because hints would amplify an overload. The
 //!   client waits for a slow owner until the deadline. Once the level is reached, it stops earlier
 //!   if other writes need the memory or the client is closed ([`crate::core::backlog`]).
 //! - An owner that has *withdrawn* (stopped taking writes because its disk is unhealthy) is asked
-//!   again for as long as the level depends on it, and then gets a hint.
+//!   again for as long as the level depends on it, and then gets a hint. Its refusals open no
+//!   circuit breaker.
 
 use std::{sync::Arc, time::Duration};
 

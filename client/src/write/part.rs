@@ -3,7 +3,7 @@
 //!
 //! A collector task owns the part, and one task for each owner delivers that owner's copy. The
 //! caller gets its answer as soon as the level is reached or has become impossible. The remaining
-//! copies continue in the background.
+//! copies continue in the background. The hints for one owner are spread over the other owners.
 //!
 //! Invariants: nothing is sent if the level is known to be out of reach. Once anything was sent,
 //! every owner's copy ends up stored, hinted or marked for repair, unless the client gives up on

@@ -1,9 +1,10 @@
 //! The three ways in which a writer ends: [`Writer::close`], [`Writer::finish`], and
 //! [`Client::close`] for all writers of a client.
 //!
-//! Invariant: closing a client reaches every writer that still has points, even if the application
+//! Invariants: closing a client reaches every writer that still has points, even if the application
 //! has dropped that writer. The client has only weak references to its writers, but unfinished
-//! batches keep a writer alive.
+//! batches keep a writer alive. Closing a client flushes its writers, and returns true only if
+//! nothing was given up.
 //!
 //! [`Client::close`]: crate::Client::close
 

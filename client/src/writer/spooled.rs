@@ -5,7 +5,8 @@
 //! addition, a point gets its result as soon as it is spooled. An attempt that is still in flight
 //! then only decides whether the spool must send the point. The point holds its share of the budget
 //! until that attempt ends. A point that the cluster refuses permanently goes to the spool too,
-//! marked as refused. Its failure is definite only once that mark is synced.
+//! marked as refused. Its failure is definite only once that mark is synced. During an outage, the
+//! writer waits once, and not for every point.
 
 use std::sync::{
     Arc,

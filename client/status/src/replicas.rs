@@ -3,8 +3,9 @@
 //! anti-entropy check between the owners of a shard.
 //!
 //! Invariants: nothing is guessed. A node that does not answer counts as down, and any hints that
-//! it may hold are not counted. A replica is *behind* if a hint for it may be pending. It is
-//! *sound* only if its node has compared it with every other owner that is up.
+//! it may hold are not counted. A replica is *behind* if a hint for it may be pending. A hint for
+//! an unknown shard counts for all replicas of its target. A replica is *sound* only if its node
+//! has compared it with every other owner that is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,11 +6,12 @@
 //! then lost its metadata, would follow the old leader again, and the two would commit a second
 //! history.
 //!
-//! Invariant: if no majority has answered a leader for two election timeouts, and a direct check
+//! Invariants: if no majority has answered a leader for two election timeouts, and a direct check
 //! finds no majority either, the leader needs a new election. A node that has lost its metadata
 //! does not vote in it. The former leader campaigns only once it reaches a majority again, because
 //! each campaign raises its term, and a higher term would depose the leader that the others have
-//! elected meanwhile.
+//! elected meanwhile. A leader that no majority confirms refuses changes, so that the client asks
+//! another node.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,9 +1,9 @@
 //! The replicated state machine: the cluster map, kept on disk and published to the node.
 //!
 //! Invariants: the map, the applied index and the membership are committed and synced together
-//! before the map is published. A published map is never taken back, even by a restart. A snapshot
-//! is made from the state itself, so none is stored separately. openraft applies one list of
-//! entries at a time.
+//! before the map is published. A published map is never taken back, even by a restart. All nodes
+//! publish maps at the same indexes. A snapshot is made from the state itself, so none is stored
+//! separately. openraft applies one list of entries at a time.
 
 use std::sync::Arc;
 

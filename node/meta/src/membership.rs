@@ -2,13 +2,13 @@
 //!
 //! Invariants: only the leader acts, one change at a time. A node becomes a voter only if it has
 //! followed the log since it was added, and the map lets it vote. It gets a free place among
-//! `max_voters`, or the place of a voter in a [fuller zone](super::zone_spread). A node that the
-//! map does not know (after an unfinished bootstrap) is left alone. Voters change only while a
-//! majority of both the old and the new voters answers, so that no change stops halfway. Voters
-//! that are down lose their vote first. The leader loses its vote last, after a handover, because a
-//! leader that removes itself could leave with the only log that records the removal.
-//! [`next_step`] is the pure decision, and [`reconcile`] is the task that carries it out while the
-//! node runs.
+//! `max_voters`, or the place of a voter in a [fuller zone](super::zone_spread). Such a swap begins
+//! only while all voters are up, and keeps their number. A node that the map does not know (after
+//! an unfinished bootstrap) is left alone. Voters change only while a majority of both the old and
+//! the new voters answers, so that no change stops halfway. Voters that are down lose their vote
+//! first. The leader loses its vote last, after a handover, because a leader that removes itself
+//! could leave with the only log that records the removal. [`next_step`] is the pure decision, and
+//! [`reconcile`] is the task that carries it out while the node runs.
 
 #[cfg(test)]
 mod tests;

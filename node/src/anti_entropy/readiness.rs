@@ -5,7 +5,8 @@
 //! started, the read's time range was compared with every other owner that is up. And no damage is
 //! known in that range. A read never waits for an owner that is down, has withdrawn or cannot read.
 //! A read never waits for rate-limited hints either: it is refused at once, or it lifts the limit.
-//! A comparison that a read waits for runs at normal priority.
+//! While a read waits for a comparison, this node's repairs run at normal priority. If the read
+//! needs this replica, so do those of the other owners.
 
 use std::{
     collections::{BTreeSet, btree_map::Entry},

@@ -3,8 +3,9 @@
 //!
 //! Invariants: every recorded write is covered by an entry whose last position is at or after the
 //! write's, and whose time range includes its rows. So reading from a cursor may return too much,
-//! but never too little. The log has a bounded number of recent entries, and a number of older ones
-//! that grows with the logarithm of its age.
+//! but never too little. If the times of a write are unknown, its entry covers all times. The log
+//! has a bounded number of recent entries, and a number of older ones that grows with the logarithm
+//! of its age.
 
 use std::{collections::VecDeque, ops::Range};
 

@@ -3,7 +3,8 @@
 //! Invariants: the node that first receives the request writes the line, because only it knows the
 //! client. A request that may have changed something gets one line, also if its client hangs up
 //! before the answer. A request that has certainly changed nothing gets none. The action is escaped
-//! and bounded, so no name can forge a line. [`describe`] builds the text of the action.
+//! and bounded, so no name can forge a line. No line has a secret. [`describe`] builds the text of
+//! the action.
 
 pub(crate) mod describe;
 

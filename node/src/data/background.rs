@@ -1,9 +1,9 @@
 //! Runs the blocking I/O on a running node's small files away from the threads that serve the
 //! network.
 //!
-//! Invariants: once a node serves, its tasks touch these files only within [`DataDir::run`]. Work
-//! that has begun ends even if its task is cancelled, and a stop waits for it. Health checks get
-//! the free space from memory.
+//! Invariants: no disk call runs on a thread that serves the network. Once a node serves, its tasks
+//! touch these files only within [`DataDir::run`]. Work that has begun ends even if its task is
+//! cancelled, and a stop waits for it. Health checks get the free space from memory.
 
 use std::sync::{Arc, Mutex};
 

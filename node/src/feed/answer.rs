@@ -4,7 +4,8 @@
 //! batch in order. If the follower was too slow and missed batches, the next answer counts them.
 //! Rows that entered without a batch are reported as a gap before the next batch. The bytes in
 //! flight on one stream are bounded, however many followers share it, because they stay in memory
-//! even after the ring has dropped them.
+//! even after the ring has dropped them. The follower's grants are checked for as long as the
+//! stream lasts.
 
 use std::{
     collections::HashSet,

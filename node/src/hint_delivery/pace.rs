@@ -5,8 +5,8 @@
 //! hints. It then grows by 50 % for each half second without such an answer. Halving the rate at
 //! each refusal would leave most of the target's bandwidth unused.
 //!
-//! Invariant: within any second, at most the limit plus a tenth of it passes, even if the limit
-//! changes. A busy target still gets at least the lowest rate.
+//! Invariants: within any second, at most the limit plus a tenth of it passes, even if the limit
+//! changes. A busy target still gets at least the lowest rate. A changed limit applies at once.
 
 use std::time::Duration;
 

@@ -8,9 +8,9 @@
 //! the other process directly.
 //!
 //! Invariants: if two processes serve, the one at the address in the map continues, and otherwise
-//! the older one. A refused process never answers a member again, and serves only after a restart.
-//! A process that has exited never blocks its successor: the successor is admitted at once at the
-//! same address, and after the timeout of one ping at another address.
+//! the older one. A refused process never answers a member again, and neither it nor its gateway
+//! serves before a restart. A process that has exited never blocks its successor: the successor is
+//! admitted at once at the same address, and after the timeout of one ping at another address.
 
 pub(crate) mod probe;
 mod refused;

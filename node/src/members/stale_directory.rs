@@ -18,7 +18,7 @@
 //! - After a start, the node delays reads until enough members have answered, or for two seconds at
 //!   most.
 //! - If the node got a new id after the copy was made, it learns that from the members, and until
-//!   then from [`super::cluster_file`].
+//!   then from [`super::cluster_file`]. Such a node serves no map, no read and no write.
 
 use std::{
     collections::BTreeMap,

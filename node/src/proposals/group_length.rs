@@ -3,9 +3,9 @@
 //! The leader proposes these longer groups just before the command that asks for new groups. That
 //! command then creates the remaining groups with the ordinary length.
 //!
-//! Invariants: the decision uses the sizes that were reported before. It waits for them, briefly,
-//! only if the leader or the members that are up have changed since. A neighbour of unknown size
-//! counts as large. A failure here fails no write.
+//! Invariants: the decision uses the sizes that were reported before. It waits for them, for half a
+//! second at most, only if the leader or the members that are up have changed since. A neighbour of
+//! unknown size counts as large. A failure here fails no write.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //! the owners still differ.
 //!
 //! With three owners, comparing all pairs in both directions reads eight copies. This pass reads
-//! each copy once.
+//! each copy once. Only the times that still differ afterwards are settled pair by pair.
 //!
 //! Invariants: the pass begins after all participants were fenced. Copies lose only deleted values,
 //! so if owners have had the same digest at some time after that, each has everything that any of

@@ -14,6 +14,7 @@
 //!   a digest reads the whole shard.
 //! - The marks of each owner are processed separately, so that a sick owner delays no repair of
 //!   another.
+//! - The node that holds a mark drives its repair, and gives up on an owner whose reads hang.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

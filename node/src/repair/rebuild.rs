@@ -5,7 +5,8 @@
 //! gathers the rows of the other owners, and they then pull from it. Finally, one Raft command
 //! records that all participants agree. The map and the live connections decide which owner
 //! gathers. No progress is stored, because a round is idempotent: after an interruption, the next
-//! round finds most of the work done.
+//! round finds most of the work done. Only an operator can accept the loss of data that existed
+//! only on lost copies.
 //!
 //! Invariants, each of which the model checking in `tests/moves/model.rs` shows to be needed:
 //!

@@ -5,7 +5,9 @@
 //!
 //! Invariants: the first node that gets a request checks who may ask for it, and a forwarded
 //! request is trusted. A `Proposed` contains the map updates that bring the requester's map up to
-//! date.
+//! date. Only a node itself may change its address. A node that answers cannot be replaced. A
+//! client learns that a node has left, or is demoted, only after a committed configuration no
+//! longer counts its vote.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,10 +1,10 @@
 //! Lists users, continuous queries and subscriptions for gateways, checks passwords, and reports
 //! the queries and subscriptions that are not running.
 //!
-//! Invariants: no client gets the hash of a password here. A client without the role admin learns
-//! only of the users who share a right with it, and can try only their passwords. That client gets
-//! the other definitions only for the databases that it may read. It never gets a subscription,
-//! because a destination may contain a password.
+//! Invariants: no client gets the hash of a password here. A hash leaves the nodes only in a
+//! backup. A client without the role admin learns only of the users who share a right with it, and
+//! can try only their passwords. That client gets the other definitions only for the databases that
+//! it may read. It never gets a subscription, because a destination may contain a password.
 
 use std::{num::NonZeroU32, sync::Arc};
 

@@ -4,7 +4,8 @@
 //! limited to that entry in every op whose row names a grant ([`crate::session::access`]). For a
 //! client without an entry, the entry of `*` applies. A request is checked against a map that is at
 //! least as new as the one it was made with. A shard that this node does not know yet is covered by
-//! no grant. The service calls this module before it does anything.
+//! no grant. A client sees neither the databases that it may not use nor the grants of other
+//! clients. The service calls this module before it does anything.
 //!
 //! A *grant* gives a client, by the name in its certificate, read or write access to one database
 //! or to all.

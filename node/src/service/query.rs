@@ -4,7 +4,9 @@
 //! Invariants: an answer that ends without a failure is complete. Every answer comes from an owner,
 //! by a map that is at least as new as the reader's. If stored data is damaged, the answer is `Io`,
 //! so that the reader turns to another owner. The same applies while this owner may lack rows. If
-//! all read transactions are in use, the answer is `Busy`.
+//! all read transactions are in use, the answer is `Busy`. A read at quorum is refused if the
+//! reader's map is older than a deletion that affects the read's measurement and time range. A
+//! reader of protocol 1.0 is refused if its map may have other owners.
 //!
 //! A shard's *epoch* grows when its owners change. A *seat* is a read's admission to the node's
 //! memory for reads; see `query/stream.rs`.

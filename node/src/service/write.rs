@@ -5,7 +5,8 @@
 //! it is only buffered. Hints are always synced, and truncations take them into account like stored
 //! copies ([`crate::replica::latest_times`]). A live write is stored in its epoch, or before a
 //! fence of the next epoch is answered ([`crate::replica::fence`]). A row that a deletion covers is
-//! never acknowledged, and the other values of its write are stored.
+//! never acknowledged, and the other values of its write are stored. A write whose version is too
+//! far ahead is not kept as a hint either, so its client may take that version back.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,8 +1,10 @@
 //! One open request of a session: the quota that it holds, and whether it was answered.
 //!
-//! Invariants: the request's slot and bytes are released exactly once, before its final frame is
-//! queued. So a peer that sends its next request on seeing the answer finds the quota free. This
-//! state is shared with the request's [`super::ReplySink`].
+//! Invariants: a request gets exactly one final answer, unless its stream is gone. It keeps its
+//! memory until there is memory for that answer. The request's slot and bytes are released exactly
+//! once, before its final frame is queued. So a peer that sends its next request on seeing the
+//! answer finds the quota free. An endless request holds a follower's slot instead, so it takes
+//! none from ordinary requests. This state is shared with the request's [`super::ReplySink`].
 
 use std::sync::{
     Arc, Mutex,

@@ -1,11 +1,12 @@
 //! Makes a damaged data directory usable for a start, without giving up its shards, journal or
 //! hints.
 //!
-//! Invariants: a directory that has belonged to a cluster never founds one. A lost identity is
-//! rebuilt from the metadata. If the metadata is lost too, the node joins under a new id. Lost
-//! metadata is replaced by an empty store that records the loss, and the node then neither votes
-//! nor leads until it has the log back ([`crate::members::catch_up`]). A crash at any moment leaves
-//! a directory that the next start treats in the same way.
+//! Invariants: a directory that has belonged to a cluster never founds one. A node that is the only
+//! voter by its metadata first asks whether the cluster has grown. A lost identity is rebuilt from
+//! the metadata. If the metadata is lost too, the node joins under a new id. Lost metadata is
+//! replaced by an empty store that records the loss, and the node then neither votes nor leads
+//! until it has the log back ([`crate::members::catch_up`]). A crash at any moment leaves a
+//! directory that the next start treats in the same way.
 
 use std::{fs, io, sync::Arc};
 

@@ -5,8 +5,9 @@
 //! to a policy. The first owner of a shard with data asks first, and the others ask only if the
 //! group is still missing.
 //!
-//! Invariant: these tasks only propose. The metadata command decides which groups have expired and
-//! which are missing.
+//! Invariants: these tasks only propose. The metadata command decides which groups have expired and
+//! which are missing. Retention and the creation of groups have their own timers, so no other work
+//! delays them.
 //!
 //! A *tombstone* is the map's record of a deleted group.
 

@@ -1,6 +1,7 @@
 //! Decides whether a hint that has reached its age limit may be replaced by a repair mark.
 //!
-//! Invariant: a hint that may be the only copy of its points is not repairable.
+//! Invariant: a hint that may be the only copy of its points is not repairable. So a hint expires
+//! only while another intact owner of its shard is up.
 
 use quorate_protocol::{batch::EncodedBatch, id::NodeId};
 

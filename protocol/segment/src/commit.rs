@@ -6,9 +6,10 @@
 //! everything that was submitted before.
 //!
 //! The log runs on its own thread, so that the disk never blocks the runtime. When the log is idle,
-//! it may run in the caller instead, which saves waking two threads. In simulations it always runs
-//! in the caller, so that virtual time cannot jump past disk work. The journal, the hint queues and
-//! the repair marks use this module.
+//! it may run in the caller instead, which saves waking two threads. The runtime first moves that
+//! thread's other tasks to other threads. In simulations the log always runs in the caller, so that
+//! virtual time cannot jump past disk work. The journal, the hint queues and the repair marks use
+//! this module.
 //!
 //! When no further group follows a sync, the thread tells the log to write a proof, which records
 //! that the sync completed. While groups keep coming, the thread only checks the clock for this,

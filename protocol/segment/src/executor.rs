@@ -1,8 +1,9 @@
 //! Decides where blocking work runs. One choice applies to the whole node: the journal, the hint
 //! queues, the shard store and the metadata.
 //!
-//! Invariant: with [`Executor::Inline`] no work ever leaves the caller's thread, so that the
-//! virtual clock of a simulation cannot run ahead of a disk.
+//! Invariants: with [`Executor::Inline`] no work ever leaves the caller's thread, so that the
+//! virtual clock of a simulation cannot run ahead of a disk. Hung disk calls cannot take all
+//! blocking threads.
 
 use std::{
     io,

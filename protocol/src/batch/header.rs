@@ -1,8 +1,9 @@
 //! The fixed-size header of an encoded part, and the errors of decoding a part.
 //!
-//! Invariant: the header has the little-endian layout given in `SPEC.md`, and its checksum covers
+//! Invariants: the header has the little-endian layout given in `SPEC.md`, and its checksum covers
 //! every byte after the checksum itself. [`super::encode_part`] writes it, and
-//! [`super::EncodedBatch::parse`] reads it.
+//! [`super::EncodedBatch::parse`] reads it. The write's version is part of the header, so a late
+//! hint cannot overwrite newer data.
 
 use crate::{
     id::{BatchId, DatabaseId, Epoch, MetaIndex, PolicyId, ShardId, Version},

@@ -3,7 +3,8 @@
 //! A move adds an owner, removes an owner, or adds one and then removes another. Invariants: a
 //! shard has at most one move, and its owners change by one node at a time, so the quorums of
 //! consecutive epochs overlap. A former owner keeps its copy until the present owners have pulled
-//! its rows. Only nodes know the moves.
+//! its rows. An owner that was added to a whole shard answers reads at quorum at once, and other
+//! reads only when it has everything. Only nodes know the moves.
 
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,8 @@
 //! Invariants: permits bound the credit in use and the number of open requests, and only an answer
 //! releases the permit of a sent request. The connection is closed if the peer owes answers and
 //! stays silent for `mute_after`. Every request ends in exactly one of three ways: an answer, a
-//! typed failure, or a lost connection. No lock is held across an await.
+//! typed failure, or a lost connection. A cancelled request holds nothing once it has ended,
+//! wherever it was waiting. No lock is held across an await.
 //!
 //! [`Dialer::dial`] creates connections and [`crate::pool`] keeps them. Writes, hint delivery, Raft
 //! and queries use them.

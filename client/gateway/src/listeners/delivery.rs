@@ -2,7 +2,8 @@
 //!
 //! Invariants: one batch is written at a time, so the later of two equal points wins. A point that
 //! the cluster refuses affects no other point, although many senders share a batch. The senders
-//! never retry, so a failed batch is retried here.
+//! never retry, so a failed batch is retried here. Data that reaches a listener is either stored,
+//! or counted as lost and reported to the nodes, even if the kernel drops it or the gateway stops.
 
 use std::{
     mem::{replace, take},

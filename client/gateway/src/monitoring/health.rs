@@ -1,6 +1,7 @@
 //! `/ping`, `/health` and `/ready`: the endpoints for probes and load balancers.
 //!
-//! Invariant: these endpoints need no credentials, and send no request to the cluster.
+//! Invariants: these endpoints need no credentials, and send no request to the cluster. A gateway
+//! that cannot write is not healthy.
 
 use hyper::StatusCode;
 use quorate_client::Advice;

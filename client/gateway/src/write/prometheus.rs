@@ -4,7 +4,8 @@
 //! never store a sample, the answer is 400: it names the series and says how many samples are
 //! stored, and Prometheus continues with newer samples. The other series of the request are stored.
 //! Every answer to version 2.0 counts exactly the samples that have reached the level, and a
-//! request of that version gets 400 if it has exemplars, which are not stored.
+//! request of that version gets 400 if it has exemplars, which are not stored. If rows fail, the
+//! request is written again without its cached series, which another request may be using by then.
 //!
 //! Reading order: `message` parses both versions, `labels` validates the labels of one series, and
 //! `mapping` makes rows.

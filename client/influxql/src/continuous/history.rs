@@ -2,10 +2,10 @@
 //! (`incomplete`), and those in which its target has lost results (`erased`). The cluster map shows
 //! a loss only for a while, so the history must record it in time.
 //!
-//! Invariants: a range that was once incomplete stays incomplete. Expiry is computed from the
-//! trusted time, which lags after the clocks have jumped ahead. A wrong clock may have recorded
-//! ranges in the future. They are removed only as the query reaches them, because the clock that is
-//! wrong may be the current one.
+//! Invariants: a range that was once incomplete stays incomplete, except for the results that were
+//! computed after a deletion. Expiry is computed from the trusted time, which lags after the clocks
+//! have jumped ahead. A wrong clock may have recorded ranges in the future. They are removed only
+//! as the query reaches them, because the clock that is wrong may be the current one.
 
 use std::ops::Range;
 

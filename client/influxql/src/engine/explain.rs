@@ -1,7 +1,7 @@
 //! Starts an `EXPLAIN` statement.
 //!
-//! Invariant: `EXPLAIN` sees the same databases as its `SELECT` would, and runs within the same
-//! limits. It ignores `INTO`.
+//! Invariant: `EXPLAIN` needs the rights of its `SELECT`, sees the same databases, and runs within
+//! the same limits. It ignores `INTO`, so it never writes.
 
 use std::sync::Arc;
 

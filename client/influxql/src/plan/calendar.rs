@@ -1,4 +1,6 @@
-//! Windows of calendar months and years.
+//! Windows of calendar months and years. They reach the nodes as a grid whose clock jumps ahead at
+//! the end of each short month. A request has only the windows of its own time range, and one more
+//! on each side.
 //!
 //! Invariant: a window begins when the local clock first shows its start time. If a daylight saving
 //! change skips that time, the window begins at the change. Windows of a fixed length follow the

@@ -2,7 +2,7 @@
 //!
 //! Invariants: the map belongs to the client's own cluster. An older map replaces a newer one only
 //! if the cluster was restored to an earlier state ([`super::lineage`]). The pool of connections
-//! knows every node of the map.
+//! knows every node of the map before any caller sees that map.
 
 use std::sync::{Arc, Mutex, OnceLock};
 

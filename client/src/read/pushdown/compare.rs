@@ -3,7 +3,8 @@
 //! digests.
 //!
 //! Invariant: an owner's answer for a series is used only if every asked owner has computed it from
-//! the same values. Raw rows are fetched only for the series in which the owners differ.
+//! the same values, and has cut it off at the same point. Raw rows are fetched only for the series
+//! in which the owners differ.
 
 use std::sync::Arc;
 

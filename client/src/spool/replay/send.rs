@@ -2,7 +2,8 @@
 //!
 //! Invariants: rows that were refused permanently are not sent again. Each attempt uses the
 //! record's current version, which a clock correction may have replaced. While the cluster accepts
-//! nothing, only one record at a time is retried, and all other records wait.
+//! nothing, only one record at a time is retried, and all other records wait. A closing spool waits
+//! for the client's first connection, unless every seed is down.
 
 use std::{
     collections::BTreeMap,

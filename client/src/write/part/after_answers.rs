@@ -1,4 +1,5 @@
-//! The remaining work for a part after every owner has answered.
+//! The remaining work for a part after every owner has answered. An owner that has refused the part
+//! because of its clock or the epoch gets a hint, if others have stored the part.
 //!
 //! Invariant: none of this runs for a part that has failed definitely, or that another attempt has
 //! taken over.

@@ -2,7 +2,9 @@
 //! to depend on them.
 //!
 //! A node that has just returned gets only a few writes at a time, and hints for the rest. That is
-//! safe while the other owners reach the level. But one of those may have died unnoticed.
+//! safe while the other owners reach the level. But one of those may have died unnoticed. So the
+//! part goes to the owners on standby if another owner fails, or if half of the write's time has
+//! passed.
 //!
 //! Invariant: a write does not fail for want of an owner that is connected and was never asked. An
 //! owner on standby counts as outstanding, and gets its hint in any case.

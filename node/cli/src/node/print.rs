@@ -1,5 +1,6 @@
 //! `quorate node --print-config` and `quorate gateway --print-config`: settings with their meanings
-//! and values, as a file for `--config`.
+//! and values, as a file for `--config`. The file is generated from the settings' types and
+//! comments.
 //!
 //! Invariant: the file is read back as the same configuration. So a rare setting is printed if it
 //! differs from its default.

@@ -1,10 +1,11 @@
 //! Registers fields, so that the whole cluster agrees on the type of each.
 //!
-//! Invariant: the first registered type of a field stays until it is dropped. Requesting another
-//! type is no error here: the proposer compares its types with the map at the command's index, and
-//! refuses its own points. Fields over a limit are left out and the rest are registered, so that
-//! one runaway measurement does not fail the other points of a batch. The outcome is then `Partly`,
-//! and the fields that were left out are those that the map lacks at this index.
+//! Invariants: a field has one type in its policy. The first registered type stays until the field
+//! is dropped or forgotten. Requesting another type is no error here: the proposer compares its
+//! types with the map at the command's index, and refuses its own points. Fields over a limit are
+//! left out and the rest are registered, so that one runaway measurement does not fail the other
+//! points of a batch. The outcome is then `Partly`, and the fields that were left out are those
+//! that the map lacks at this index.
 
 use bytes::Bytes;
 use quorate_protocol::{

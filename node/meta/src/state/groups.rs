@@ -1,11 +1,12 @@
 //! Creates, expires and deletes shard groups. Their bounds and owners are decided when the command
 //! is applied.
 //!
-//! Invariant: the live groups of a policy never overlap, in whatever order they are requested and
+//! Invariants: the live groups of a policy never overlap, in whatever order they are requested and
 //! however the policy's group duration changes in between. A time inside a live group gets that
 //! group. Any other time gets a new group, clipped to the gap that it falls into. Afterwards only
 //! [`super::truncate`] changes the bounds, by moving the end earlier. A deleted group leaves a
-//! tombstone as a record for operators.
+//! tombstone as a record for operators. The policy at the time of the command decides which groups
+//! have expired.
 
 use std::sync::Arc;
 

@@ -1,10 +1,11 @@
 //! Replaces a node whose disk is lost with a new node.
 //!
 //! Invariants: the new node has a new id, so that a copy on the lost disk is never attributed to
-//! it. One command gives it the old node's shards and ends the old node's membership. Each of these
-//! shards begins a new epoch, and the new node is marked as lacking until other owners have agreed
-//! with it ([`super::whole`]). A replacement is never refused because too few copies remain, since
-//! the disk is lost in any case.
+//! it. A node that returns with an empty disk keeps its name. One command gives the new node the
+//! old node's shards and ends the old node's membership. Each of these shards begins a new epoch,
+//! and the new node is marked as lacking until other owners have agreed with it ([`super::whole`]).
+//! A replacement is never refused because too few copies remain, since the disk is lost in any
+//! case.
 
 use quorate_protocol::{
     change::Outcome,

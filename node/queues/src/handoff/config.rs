@@ -1,4 +1,6 @@
 //! Settings of hint queues.
+//!
+//! Invariant: every queue is bounded in bytes.
 
 use std::time::Duration;
 

@@ -1,9 +1,11 @@
 //! The group commit of all hint queues: it appends hints, rotates segments, and syncs each queue
 //! once for each group of appends.
 //!
-//! Invariant: a hint is answered only after its record is synced, and only then do readers see it.
+//! Invariants: a hint is answered only after its record is synced, and only then do readers see it.
 //! A queue whose file has failed continues in a new file, so that no later hint depends on pages
-//! that the kernel may have dropped. `record_outcome.rs` records how hints end.
+//! that the kernel may have dropped. A hint that moves to a new owner may open one segment beyond
+//! the limits, so that full queues cannot block themselves. `record_outcome.rs` records how hints
+//! end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

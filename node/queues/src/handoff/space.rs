@@ -2,8 +2,8 @@
 //! the *share* of the disk that all queues together may take.
 //!
 //! The share follows the free space, so that hints leave room for the node's own copies. It does
-//! not apply to a hint that may be the only copy of its write. `shed.rs` gives space back when the
-//! share has shrunk.
+//! not apply to a hint that may be the only copy of its write. A hint is not the only copy if its
+//! holder also stores the write as a replica. `shed.rs` gives space back when the share has shrunk.
 //!
 //! Invariant: a queue counts as full from the refusal of a hint until the segment that it needed
 //! would fit. The checks do not read the disk. The share is measured before each new segment, and

@@ -1,4 +1,6 @@
 //! The statistics of a hint queue, for `quorate hints ls`, `status` and the metrics.
+//!
+//! Invariant: a status leaves out the age of hints if reading it takes long.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

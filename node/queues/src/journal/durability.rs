@@ -1,7 +1,8 @@
 //! Decides whether an append is answered after its sync or before.
 //!
-//! Invariant: the setting, `commit` or `interval(50ms)`, prints as it was written. Parsing any
-//! other text gives a typed error.
+//! Invariants: the setting, `commit` or `interval(50ms)`, prints as it was written. Parsing any
+//! other text gives a typed error. With an interval, the answer says that the write is only
+//! buffered, and the sync follows within the interval.
 
 use std::fmt;
 use std::str::FromStr;

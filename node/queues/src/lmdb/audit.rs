@@ -4,9 +4,10 @@
 //! ends the process, and a wrong page number or transaction id silently shows older data.
 //!
 //! Invariants: if [`Audit::run`] succeeds, every page of every table lies inside the file, is well
-//! formed, and has its keys in order; no page has two uses, counting the free list; each table has
-//! as many entries as it says; and LMDB will choose the newest commit. The audit reads the pages of
-//! the trees and no large values, and it never changes the file. The caller checks keys and values.
+//! formed, and has its keys in order; no page has two uses, counting the free list; a file with a
+//! commit lacks no table; each table has as many entries as it says; and LMDB will choose the
+//! newest commit. The audit reads the pages of the trees and no large values, and it never changes
+//! the file. The caller checks keys and values.
 
 use std::{
     fs::File,

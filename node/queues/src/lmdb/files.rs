@@ -1,8 +1,9 @@
 //! Creates and replaces the files of an LMDB environment, in the cases that LMDB does not handle
 //! safely.
 //!
-//! Invariants: a `data.mdb` gets its name only when its meta pages are durable. A file that an
-//! older version has left without meta pages is replaced, because LMDB would refuse it for ever.
+//! Invariants: a `data.mdb` gets its name only when its meta pages are durable, and its first
+//! commit only when that name is durable. A file that an older version has left without meta pages
+//! is replaced, because LMDB would refuse it for ever.
 
 use std::{
     fs::{self, File},

@@ -11,7 +11,8 @@
 //! since, so no read gets less because of it.
 //!
 //! Invariants: a read waits for memory only while it holds none, so reads cannot deadlock. A read
-//! that gets no spare memory gives the same answer, more slowly.
+//! that gets no spare memory gives the same answer, more slowly. All reads together stay within the
+//! limit, apart from the window of one read at a time.
 
 use quorate_memory::{Counter, Purpose, Share, can_allocate, is_tight};
 use quorate_protocol::select::{ANSWER_BYTES, Condition};

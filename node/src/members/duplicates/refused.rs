@@ -11,6 +11,10 @@
 //! - A process never records a refusal if the map has its address and not that of the other
 //!   process.
 //! - Silence and errors do not end a refusal. Only a member that admits the process does.
+//! - If the newest map names the other process's address and not this one's, the directory records
+//!   the other process as its *twin*, and stays blocked until an operator lets it take over. If
+//!   both processes have the map's address, only a directory that has not served at its present
+//!   location records its twin.
 
 use std::time::Duration;
 

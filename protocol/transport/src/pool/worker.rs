@@ -11,7 +11,7 @@
 //!   answered a ping.
 //! - A connection is replaced when this side's certificate is renewed, the peer's CA is no longer
 //!   trusted, or the map gives the node another address. The new connection is up first, and the
-//!   old one closes after its last use.
+//!   old one closes after its last use, so no request fails.
 //! - After a pause of this process the worker reconnects, and the circuit breaker keeps its state.
 
 use std::{

@@ -1,7 +1,8 @@
 //! Runs the InfluxQL statements of an HTTP request one after the other, as fast as the client reads
 //! the response.
 //!
-//! Invariant: a failure never looks like a complete response.
+//! Invariants: a failure never looks like a complete response. A permanent refusal of a statement
+//! is an error inside a 200, and a temporary one makes the whole request 503.
 //!
 //! Until the HTTP status has been sent, an error status reports any failure that the body alone
 //! would not reveal. After that, the body names the error. Clients parse plain JSON as a whole and

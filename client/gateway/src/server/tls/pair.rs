@@ -1,9 +1,10 @@
 //! Loads a certificate and its key from files that another program may renew.
 //!
 //! Invariants: the pair in use is replaced only by a key and a certificate that belong together.
-//! The two files change one after the other, so a problem is reported only if two checks in a row
-//! find it, and then only once. Errors never quote the content of a file. This module has no clock
-//! and no task: [`super::TlsTerminator::follow`] does the polling.
+//! Replacing it closes no connection. The two files change one after the other, so a problem is
+//! reported only if two checks in a row find it, and then only once. Errors never quote the content
+//! of a file. This module has no clock and no task: [`super::TlsTerminator::follow`] does the
+//! polling.
 
 use std::{
     fs::File,

@@ -1,8 +1,9 @@
 //! Turns rows of CSV into points.
 //!
-//! Invariant: a value has the type that the options or the header declare, otherwise the type of
+//! Invariants: a value has the type that the options or the header declare, otherwise the type of
 //! its field in the database, otherwise the type that the first rows show. The type never depends
-//! on the row alone, so a column causes no type conflicts.
+//! on the row alone, so a column causes no type conflicts. Values that end up in no point are
+//! reported.
 
 use std::{
     borrow::Cow,

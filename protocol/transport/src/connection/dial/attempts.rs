@@ -1,6 +1,7 @@
 //! Tries the addresses of a host name and of a [`LocalNode`], and limits the time of a dial.
 //!
-//! The attempts race with staggered starts, as in Happy Eyeballs. Starting a later attempt cancels
+//! The attempts race with staggered starts, as in Happy Eyeballs. The next address, such as the one
+//! on which a local node listens, is tried after 250 ms at most. Starting a later attempt cancels
 //! no earlier one.
 //!
 //! Invariants: an address that does not answer is given up after `connect_timeout`, unless this
