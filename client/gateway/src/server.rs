@@ -381,8 +381,8 @@ struct ServerContext {
 }
 
 impl ServerContext {
-    /// Serves one connection, after a TLS handshake if the gateway uses TLS. `place` is the slot
-    /// that the connection holds under `max_connections`.
+    /// Serves one connection, after a TLS handshake if the gateway uses TLS. The connection
+    /// holds `connection_slot` under `max_connections`.
     async fn serve(
         &self,
         stream: TcpStream,

@@ -132,9 +132,9 @@ enum ReplicaWriteOutcome {
 }
 
 impl CopyTask {
-    /// Delivers the copy, or falls back to a hint or a repair mark. `carry` has the hints for
-    /// other owners that are piggybacked on this copy. `waits` receives the results of the hints
-    /// for this owner that are piggybacked on other copies.
+    /// Delivers the copy, or falls back to a hint or a repair mark. `piggybacked` has the hints
+    /// for other owners that travel with this copy. `waits` receives the results of the hints for
+    /// this owner that are piggybacked on other copies.
     pub(crate) async fn run(
         self,
         admission: ReplicaAdmission,

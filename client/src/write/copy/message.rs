@@ -111,9 +111,9 @@ impl WriteMessageRefusal {
     }
 }
 
-/// Sends one write request to `node`, with the hints in `carry` and, if `store` is set, the node's
-/// own copy. If the node's answer for a hint is final, the hint is removed from `carry` and its
-/// result is reported.
+/// Sends one write request to `node`, with the hints in `piggybacked` and, if `store` is set, the
+/// node's own copy. If the node's answer for a hint is final, the hint is removed from
+/// `piggybacked` and its result is reported.
 pub(super) async fn write(
     core: &ClientCore,
     part: &OutgoingPart,

@@ -271,7 +271,7 @@ pub(super) async fn run(args: &BenchWriteArgs, env: &Env) -> Result<(), Fail> {
         }
     };
 
-    // The database is created only after this `select!`. From then on, `scene.end()` always runs
+    // The database is created only after this `select!`. From then on, `target.end()` always runs
     // and drops it, so an interruption never leaves the database behind.
     let mut target = tokio::select! {
         target = start => target?,

@@ -256,8 +256,9 @@ impl OpenShardRegistry {
     /// it instead picks a read-only shard [at random](Self::draw_reader).
     ///
     /// Only a few writable shards stay open, because each takes memory and file descriptors. But
-    /// while they fill at most a quarter of `limits.assured`, they are closed last. Otherwise a
-    /// read of many shards would evict them, and folds would lose their caches of series.
+    /// while they fill at most a quarter of `limits.guaranteed_open`, they are closed last.
+    /// Otherwise a read of many shards would evict them, and folds would lose their caches of
+    /// series.
     ///
     /// An unused shard is also closed if address space or memory is short, but the caller never has
     /// to wait for that reason.
