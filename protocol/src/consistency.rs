@@ -264,4 +264,28 @@ mod tests {
     fn no_owners_is_impossible_at_once() {
         assert_eq!(Tracker::new(Level::One, 0, 1).verdict(), Verdict::Impossible);
     }
+
+    #[test]
+    fn a_write_may_be_definite_until_something_may_have_been_stored() {
+        for (copy, may_be_definite) in [
+            (Copy::Outstanding, true),
+            (Copy::Refused, true),
+            (Copy::Lost, false),
+            (Copy::Stored, false),
+        ] {
+            let mut tracker = Tracker::new(Level::All, 2, 1);
+            tracker.copy(0, copy);
+            assert_eq!(tracker.may_be_definite(), may_be_definite, "{copy:?}");
+
+            tracker.hinted();
+            assert!(!tracker.may_be_definite(), "{copy:?} and a hint");
+        }
+    }
+
+    #[test]
+    fn a_level_is_printed_as_it_is_read() {
+        for name in ["any", "one", "quorum", "all"] {
+            assert_eq!(name.parse::<Level>().unwrap().to_string(), name);
+        }
+    }
 }

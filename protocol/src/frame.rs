@@ -347,4 +347,56 @@ mod tests {
         let error = FrameCodec::default().decode(&mut encode(&frame)).unwrap_err();
         assert!(matches!(error, FrameError::CriticalFlags(0x04)));
     }
+
+    fn frame_of(body_bytes: usize, payload_bytes: usize) -> Frame {
+        let body = vec![0; body_bytes].into();
+        let payload = vec![0; payload_bytes].into();
+        Frame { op: 1, id: 1, flags: 0, body, payload }
+    }
+
+    #[test]
+    fn writer_and_reader_agree_on_the_largest_frame() {
+        // The header's length takes two bytes, and its op, id and flags one each.
+        let most = MAX_FRAME as usize - 5;
+        for frame in [frame_of(0, most), frame_of(65_000, MAX_PAYLOAD)] {
+            let decoded = FrameCodec::default().decode(&mut encode(&frame)).unwrap();
+            assert!(decoded.is_some_and(|decoded| decoded == frame));
+        }
+
+        let written = frame_of(0, most + 1).head().unwrap_err();
+        let mut prefix = BytesMut::from(&(MAX_FRAME + 1).to_le_bytes()[..]);
+        let read = FrameCodec::default().decode(&mut prefix).unwrap_err();
+        for error in [written, read] {
+            assert!(matches!(error, FrameError::TooLarge { length: 4_194_305, limit: 4_194_304 }));
+        }
+    }
+
+    #[test]
+    fn a_frame_that_is_too_short_for_its_header_is_refused() {
+        for (length, claimed) in [(0, 0), (1, 0), (2, 9), (10, 9)] {
+            let mut buffer = BytesMut::new();
+            buffer.put_u32_le(length);
+            buffer.put_u16_le(9);
+            buffer.put_bytes(0, 20);
+
+            let error = FrameCodec::default().decode(&mut buffer).unwrap_err();
+            let is_expected =
+                matches!(error, FrameError::HeaderLength { header, .. } if header == claimed);
+            assert!(is_expected, "{length}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_buffer_grows_once_to_the_size_of_its_frame() {
+        let whole = encode(&frame_of(100, 10_000));
+        let enough = whole.len()..whole.len() + 100;
+        assert!(enough.contains(&whole.capacity()));
+
+        let mut buffer = BytesMut::new();
+        for chunk in whole[..9_000].chunks(1_000) {
+            buffer.extend_from_slice(chunk);
+            assert!(FrameCodec::default().decode(&mut buffer).unwrap().is_none());
+            assert!(enough.contains(&buffer.capacity()));
+        }
+    }
 }

@@ -82,6 +82,7 @@ mod tests {
         assert!(!clock.observe(Version(161), 100));
         assert_eq!(clock.last(), Version(0));
         assert!(clock.observe(Version(160), 100));
+        assert_eq!(clock.last(), Version(160));
         assert_eq!(clock.next(100), Version(161));
     }
 }

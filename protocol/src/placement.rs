@@ -141,6 +141,27 @@ mod tests {
         assert_eq!(owners_with_room(&[], &nodes, 3, 7), owners(&nodes, 3, 7));
     }
 
+    #[test]
+    fn a_group_has_the_fewest_shards_that_load_all_nodes_equally() {
+        for (copies, nodes, shards) in [(1, 4, 4), (2, 4, 2), (3, 3, 1), (3, 5, 5), (4, 6, 3)] {
+            assert_eq!(shard_count(copies, nodes), shards, "{copies} copies on {nodes} nodes");
+        }
+    }
+
+    /// Nodes of different versions apply the same log, so even an equally good choice is wrong.
+    #[test]
+    fn the_choice_of_owners_never_changes() {
+        let nodes = [(1, "a"), (2, "a"), (3, "b"), (4, "b"), (5, "c"), (6, "c")];
+        let nodes = nodes.map(|(id, zone)| (NodeId(id), Some(zone)));
+        let placed = |copies, offset| -> Vec<Vec<u64>> {
+            let shards = owners(&nodes, copies, offset);
+            shards.iter().map(|owners| owners.iter().map(|node| node.0).collect()).collect()
+        };
+        assert_eq!(placed(2, 1), [[2, 3], [4, 5], [6, 1]]);
+        assert_eq!(placed(3, 1), [[2, 3, 5], [6, 1, 4]]);
+        assert_eq!(placed(2, u64::MAX), [[4, 5], [6, 1], [2, 3]]);
+    }
+
     proptest! {
         #[test]
         fn no_node_is_idle_and_all_carry_the_same(count in 1usize..12, replication in 0u32..6, offset: u64) {
