@@ -182,7 +182,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::{cell::Cell, cmp::Ordering, collections::BTreeMap};
 
     use super::*;
 
@@ -221,5 +221,44 @@ mod tests {
                 plain.range(..=key).next_back().map(|(_, value)| value)
             );
         }
+    }
+
+    thread_local! {
+        static COMPARISONS: Cell<usize> = const { Cell::new(0) };
+    }
+
+    #[derive(Clone, PartialEq, Eq)]
+    struct CountedKey(usize);
+
+    impl Ord for CountedKey {
+        fn cmp(&self, other: &Self) -> Ordering {
+            COMPARISONS.set(COMPARISONS.get() + 1);
+            self.0.cmp(&other.0)
+        }
+    }
+
+    impl PartialOrd for CountedKey {
+        fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+            Some(self.cmp(other))
+        }
+    }
+
+    #[test]
+    fn a_map_is_compared_with_its_copy_only_where_they_differ() {
+        let len = 40 * CHUNK_LEN;
+        let mut whole = SharedMap::default();
+        for key in 0..len {
+            whole.insert(CountedKey(key), key);
+        }
+        let mut copy = whole.clone();
+        let removed = [0, 3 * CHUNK_LEN + 1];
+        for key in removed {
+            copy.remove(&CountedKey(key));
+        }
+
+        COMPARISONS.set(0);
+        assert!(whole.missing_in(&copy).eq(&removed));
+        assert_eq!(copy.missing_in(&whole).count(), 0);
+        assert!(COMPARISONS.get() < 2 * len, "{} comparisons", COMPARISONS.get());
     }
 }

@@ -1,10 +1,13 @@
 //! Compares the indexed filter with the plain definition of a covered value.
 
-use proptest::prelude::*;
+use proptest::{prelude::*, test_runner::RngSeed};
 
 use super::*;
 use crate::{
     batch::{Batch, EncodedBatch, PartHeader, Selection, encode_part},
+    change::Change,
+    id::{Epoch, ShardId},
+    map::{Database, Group, Policy, Shard, ShardPlace},
     point::{Point, key::measurement_of},
     select::Comparison,
 };
@@ -243,4 +246,366 @@ fn a_request_that_cannot_be_meant_is_refused() {
         check(Predicate { tags, ..cpu() }, false),
         Err(DeletionError::TestsField("v".into()))
     );
+}
+
+fn ids<'d>(deletions: impl IntoIterator<Item = &'d Deletion>) -> Vec<u64> {
+    deletions.into_iter().map(|deletion| deletion.id.0).collect()
+}
+
+fn tagged(tags: Condition) -> Predicate {
+    Predicate { tags, ..Predicate::default() }
+}
+
+fn named(measurement: &'static str) -> Predicate {
+    Predicate { measurement: Some(measurement.into()), ..Predicate::default() }
+}
+
+fn dropping(id: u64, predicate: Predicate, retired: Vec<FieldId>) -> Deletion {
+    let mut record = deletion(id, predicate, 5, retired);
+    record.request.drops = true;
+    record
+}
+
+/// One step of a set's history. Ids, subjects and nonces come from small ranges, so they repeat.
+#[derive(Clone, Debug)]
+enum Step {
+    Insert { id: u64, subject: usize, from: i64, nonce: u128 },
+    Remove(u64),
+}
+
+fn steps() -> impl Strategy<Value = Step> {
+    let insert = (1..7_u64, 0..3_usize, 0..4_i64, 0..4_u128)
+        .prop_map(|(id, subject, from, nonce)| Step::Insert { id, subject, from, nonce });
+    prop_oneof![2 => insert, 1 => (1..7_u64).prop_map(Step::Remove)]
+}
+
+fn assert_has_records(deletions: &Deletions, plain: &BTreeMap<u64, Deletion>) {
+    assert!(deletions.iter().eq(plain.values()));
+    assert_eq!(deletions.len(), plain.len());
+    assert_eq!(deletions.is_empty(), plain.is_empty());
+
+    for id in 0..8 {
+        let later = deletions.after(DeletionId(id)).map(|(record, _)| record);
+        assert!(later.eq(plain.range(id + 1..).map(|(_, record)| record)));
+        let last = plain.range(..=id).next_back().map(|(_, record)| record);
+        assert_eq!(deletions.last_up_to(DeletionId(id)), last);
+    }
+    for nonce in 0..5 {
+        let first = plain.values().find(|record| record.request.nonce == nonce);
+        assert_eq!(deletions.of_nonce(nonce), first);
+    }
+
+    // A set does not depend on the order in which it was built.
+    let rebuilt = set(plain.values().cloned());
+    assert_eq!(*deletions, rebuilt);
+    assert_eq!(deletions.shared_weight(), rebuilt.shared_weight());
+    assert_eq!(deletions.version(), rebuilt.version());
+    for series in [&b"m"[..], b"m,k=x", b"other,k=x"] {
+        let cover = deletions.cover(POLICY, series);
+        assert_eq!(cover.deletions(), rebuilt.cover(POLICY, series).deletions());
+        assert_eq!(deletions.work(series), rebuilt.work(series), "the index has stale records");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 24, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_set_agrees_with_a_plain_map_after_any_history(history in prop::collection::vec(steps(), 1..24)) {
+        let subjects = [named("m"), tagged(Condition::tag("k", "x")), tagged(listing(&["m"]))];
+        let mut deletions = Deletions::new(DatabaseId(1));
+        let mut plain = BTreeMap::new();
+        for step in history {
+            let old = deletions.clone();
+            let old_plain = plain.clone();
+            match step {
+                Step::Insert { id, subject, from, nonce } => {
+                    let predicate = Predicate { from, to: from + 2, ..subjects[subject].clone() };
+                    let mut record = deletion(id, predicate, id % 4, Vec::new());
+                    record.request.nonce = nonce;
+                    deletions.insert(record.clone()).unwrap();
+                    plain.insert(id, record);
+                }
+                Step::Remove(id) => {
+                    deletions.remove(&[DeletionId(id)]);
+                    plain.remove(&id);
+                }
+            }
+
+            assert_has_records(&deletions, &plain);
+            prop_assert_eq!(deletions == old, plain == old_plain);
+            let added = plain.values().filter(|record| !old_plain.contains_key(&record.id.0));
+            prop_assert_eq!(ids(deletions.missing_in(&old)), ids(added));
+        }
+    }
+}
+
+#[test]
+fn sets_of_different_databases_differ() {
+    let deletions = Deletions::new(DatabaseId(2));
+    assert_eq!(deletions.database(), DatabaseId(2));
+    assert_ne!(deletions, Deletions::new(DatabaseId(1)));
+}
+
+#[test]
+fn an_empty_range_is_refused_even_if_its_subject_is_known() {
+    let mut deletions = set([deletion(1, named("m"), 1, Vec::new())]);
+    let before = deletions.clone();
+    for to in [2, 3] {
+        let empty = deletion(1, Predicate { from: 3, to, ..named("m") }, 1, Vec::new());
+        assert_eq!(deletions.insert(empty), Err(DeletionError::EmptyRange));
+        assert_eq!(deletions, before);
+    }
+}
+
+#[test]
+fn a_search_finds_exactly_the_records_within_its_reach() {
+    // Each of the two measurements has enough records for several chunks of the index.
+    let measurement_of_id = |id: u64| if id.is_multiple_of(2) { "even" } else { "odd" };
+    let deletions = set((1..=400).map(|id| {
+        let from = i64::try_from(id).unwrap();
+        let predicate = Predicate { from, to: from + 3, ..named(measurement_of_id(id)) };
+        deletion(id, predicate, id, Vec::new())
+    }));
+
+    for times in [0..=500, 0..=0, 130..=130, 60..=270, 402..=402, 403..=500] {
+        for (lowest, after) in [(0, 0), (129, 0), (0, 64), (0, 128), (100, 201), (401, 0)] {
+            let reach = Reach::of(&times, Version(lowest)).after(DeletionId(after));
+            let plain = deletions.iter().filter(|record| {
+                record.id.0 > after
+                    && record.version.0 >= lowest
+                    && record.predicate().overlaps(POLICY, *times.start(), times.end() + 1)
+            });
+            let expected = ids(plain);
+            assert_eq!(ids(deletions.within(reach).map(|(record, _)| record)), expected);
+
+            for name in ["even", "odd"] {
+                let mut own = expected.clone();
+                own.retain(|id| measurement_of_id(*id) == name);
+                let cover = deletions.cover_within(POLICY, name.as_bytes(), reach);
+                assert_eq!(ids(cover.deletions().iter().copied()), own, "{name}: {reach:?}");
+                assert_eq!(deletions.reaches(POLICY, name.as_bytes(), reach), !own.is_empty());
+            }
+        }
+    }
+}
+
+#[test]
+fn a_series_is_not_tested_for_lists_of_other_hosts() {
+    let either = |key, one, other| Condition::tag(key, one).or(Condition::tag(key, other));
+    for tags in
+        [either("host", "a", "b"), either("dc", "eu", "us").and(Condition::tag("host", "a"))]
+    {
+        let deletions = set([deletion(1, tagged(tags), 1, Vec::new())]);
+        assert_eq!(deletions.work(b"cpu,dc=eu,host=other"), 0);
+        assert!(!deletions.cover(POLICY, b"cpu,dc=eu,host=a").is_empty());
+    }
+}
+
+/// Asserts that, of a few fields in some policies and measurements, the set retires exactly the
+/// expected ones.
+fn assert_retires(deletions: &Deletions, expected: impl Fn(PolicyId, &str, u32, &str) -> bool) {
+    let newer = Version(deletions.version().0 + 1);
+    for policy in [POLICY, PolicyId(2)] {
+        for (measurement, escaped) in [("a b", &br"a\ b"[..]), ("m", b"m"), ("other", b"other")] {
+            for (id, name) in [(2, "f"), (3, "f"), (4, "g"), (5, "f"), (6, "f")] {
+                let field = (FieldId(id), name.as_bytes());
+                let may_cover = |version| {
+                    deletions.may_cover_in((policy, escaped), version, [field].into_iter())
+                };
+                let answers = [
+                    deletions.retires(policy, measurement.as_bytes(), field),
+                    deletions.cover(policy, escaped).covers(FieldId(id), name.as_bytes(), 0, newer),
+                    may_cover(newer),
+                ];
+                let is_retired = expected(policy, measurement, id, name);
+                assert_eq!(answers, [is_retired; 3], "{policy}, {measurement}, {id}");
+                assert!(may_cover(deletions.version()));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_drop_retires_ids_only_in_its_policy_measurements_and_field() {
+    // These have higher ids, so that the highest retired id alone never decides.
+    let unrelated = (1..).zip(["u", "v", "w", "x", "y", "z"]);
+    let unrelated =
+        set(unrelated.map(|(id, name)| dropping(id, named(name), Deletion::all_up_to(FieldId(9)))));
+    let in_policy = |predicate| Predicate { policy: Some(POLICY), ..predicate };
+    let of_field = |predicate| Predicate { field: Some("f".into()), ..predicate };
+    let listed = vec![FieldId(3), FieldId(5)];
+    let bound = Deletion::all_up_to(FieldId(5));
+
+    for (predicate, measurements) in [
+        (named("a b"), &["a b"][..]),
+        (of_field(named("m")), &["m"]),
+        (in_policy(tagged(listing(&NAMES))), &NAMES),
+        (in_policy(of_field(named("a b"))), &["a b"]),
+        (of_field(Predicate::default()), &["a b", "m", "other"]),
+    ] {
+        for (retired, retired_ids) in [(&listed, &[3, 5][..]), (&bound, &[2, 3, 4, 5])] {
+            let mut deletions = unrelated.clone();
+            deletions.insert(dropping(7, predicate.clone(), retired.clone())).unwrap();
+            assert_retires(&deletions, |policy, measurement, id, name| {
+                predicate.policy.is_none_or(|own| own == policy)
+                    && measurements.contains(&measurement)
+                    && predicate.field.as_ref().is_none_or(|own| own == name)
+                    && retired_ids.contains(&id)
+            });
+
+            assert_eq!(deletions.is_retired_in(POLICY, FieldId(5)), predicate.policy.is_some());
+            assert!(!deletions.is_retired_in(POLICY, FieldId(6)));
+            assert!(!deletions.is_retired_in(PolicyId(2), FieldId(5)));
+
+            deletions.remove(&[DeletionId(7)]);
+            assert_retires(&deletions, |_, _, _, _| false);
+        }
+    }
+}
+
+#[test]
+fn only_newer_values_of_newer_fields_pass_the_quick_test() {
+    let deletions = set([dropping(1, named("m"), vec![FieldId(7)])]);
+    for (version, field, may_cover) in [(5, 8, true), (6, 7, true), (6, 8, false)] {
+        let fields = [FieldId(9), FieldId(field)].into_iter();
+        assert_eq!(deletions.may_cover(Version(version), fields), may_cover, "{version}, {field}");
+    }
+}
+
+#[test]
+fn a_read_skips_values_only_if_the_range_has_all_their_times() {
+    let deletions = set([deletion(1, Predicate { from: 2, to: 5, ..named("m") }, 5, Vec::new())]);
+    let cover = deletions.cover(POLICY, b"m");
+    for (times, is_covered) in [(2..=4, true), (1..=4, false), (2..=5, false)] {
+        assert_eq!(cover.covers_all(times.clone(), Version(5)), is_covered, "{times:?}");
+    }
+}
+
+#[test]
+fn filtering_removes_emptied_rows_and_tells_whether_a_value_was_covered() {
+    // The row at time 1 has only the field `f`.
+    let (key, _, rows) = part().decode().unwrap().into_rows().next().unwrap();
+    for (field, from, was_covered, times) in
+        [("f", 1, true, &[0, 2][..]), ("f", 0, true, &[0, 1, 2]), ("g", 1, false, &[0, 1, 2])]
+    {
+        let predicate =
+            Predicate { field: Some(field.into()), from, to: from + 1, ..Predicate::default() };
+        let deletions = set([deletion(1, predicate, 5, Vec::new())]);
+        let mut filtered = rows.clone();
+        assert_eq!(deletions.apply(POLICY, &key, &mut filtered), was_covered, "{field}, {from}");
+        assert_eq!(filtered.times, times);
+    }
+}
+
+#[test]
+fn the_answer_to_a_write_has_one_bit_for_each_row() {
+    let stripped = |version| {
+        set([deletion(1, Predicate::default(), version, Vec::new())]).strip(part()).unwrap()
+    };
+    assert_eq!(stripped(5).covered.into_payload(), &[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x3f][..]);
+    assert!(stripped(4).covered.is_empty());
+}
+
+#[test]
+fn a_predicate_tells_whether_it_takes_whole_measurements() {
+    let names = [Bytes::from("m")];
+    let only_m = Some(&names[..]);
+    for (predicate, in_policy, everywhere, is_by_names_alone) in [
+        (Predicate::default(), None, None, true),
+        (named("m"), only_m, only_m, true),
+        (tagged(listing(&["m"])), only_m, only_m, false),
+        (Predicate { policy: Some(POLICY), ..named("m") }, only_m, None, false),
+        (Predicate { tags: Condition::tag("k", "v"), ..named("m") }, None, None, false),
+        (Predicate { from: 0, ..named("m") }, None, None, false),
+        (Predicate { to: 0, ..tagged(listing(&["m"])) }, None, None, false),
+    ] {
+        assert_eq!(predicate.measurements_in_policy(), in_policy, "{predicate:?}");
+        assert_eq!(predicate.whole_measurements(), everywhere, "{predicate:?}");
+        assert_eq!(predicate.is_by_names_alone(), is_by_names_alone, "{predicate:?}");
+    }
+}
+
+#[test]
+fn a_record_needs_the_first_minor_version_that_understands_it() {
+    let plain = |predicate| deletion(1, predicate, 1, Vec::new());
+    let equal =
+        |one: &'static [u8], other: &'static [u8]| Condition::TagsEqual(one.into(), other.into());
+    let in_policy = Predicate { policy: Some(POLICY), ..named("m") };
+    for (record, minor) in [
+        (plain(in_policy.clone()), 3),
+        (plain(tagged(equal(b"a", b"b"))), 3),
+        (dropping(1, named("m"), vec![FieldId(1), FieldId(2)]), 3),
+        (plain(tagged(equal(MEASUREMENT_KEY, b"b"))), 4),
+        (plain(tagged(equal(b"a", MEASUREMENT_KEY))), 4),
+        (plain(tagged(Condition::tag("k", "v").or(!listing(&["m"])))), 4),
+        (dropping(1, in_policy, vec![FieldId(2)]), 5),
+        (dropping(1, named("m"), Deletion::all_up_to(FieldId(2))), 6),
+    ] {
+        assert_eq!(record.minor(), minor, "{record:?}");
+    }
+}
+
+/// The numbers are those of `docs/spec/metadata.md`.
+#[test]
+fn records_weigh_what_the_specification_says() {
+    let tag = || Condition::tag("host", "abc");
+    let pattern = || Condition::tag_matches("host", "^ab");
+    for (tags, weight, patterns) in [
+        (tag(), 12 + 11, 0),
+        (!tag(), 8 + 23, 0),
+        (Condition::TagsEqual("a".into(), "bc".into()), 9 + 10, 0),
+        (pattern(), 4_096 + 4 + 3, 1),
+        (pattern().and(tag().or(!pattern())), 8 + 4_103 + 8 + 23 + 8 + 4_103, 2),
+    ] {
+        let predicate = Predicate { field: Some("f".into()), tags, ..named("cpu") };
+        let full = 112 + 11 + 9 + weight;
+        let retired = vec![FieldId(1), FieldId(2), FieldId(3)];
+        let first = deletion(1, predicate.clone(), 1, retired);
+        let second = deletion(2, Predicate { from: 0, ..predicate }, 1, Vec::new());
+
+        let deletions = set([first, second]);
+        assert_eq!(deletions.weight(), 2 * full + 3 * 4);
+        assert_eq!(deletions.shared_weight(), 2 * full - 32 - 4_080 * patterns);
+    }
+
+    assert_eq!(Deletion::MAX_TOTAL_WEIGHT, 16 * 1024 * 1024);
+    assert_eq!(Deletion::MAX_CLUSTER_WEIGHT, 24 * 1024 * 1024);
+}
+
+#[test]
+fn the_record_of_a_loss_names_its_shard_and_deletes_nothing() {
+    let shard = Shard { id: ShardId(7), epoch: Epoch(1), owners: Vec::new() };
+    let group = Group { id: GroupId(1), start: 0, end: 9, shards: Vec::new(), truncation: None };
+    let policy = Policy {
+        id: POLICY,
+        name: "autogen".into(),
+        duration: 0,
+        group_duration: 9,
+        replication: 1,
+        groups: Vec::new(),
+        deleted: Vec::new(),
+    };
+    let database = Database {
+        id: DatabaseId(1),
+        name: "db".into(),
+        default_policy: POLICY,
+        policies: Vec::new(),
+        measurements: Vec::new(),
+    };
+    let place = ShardPlace { database: &database, policy: &policy, group: &group, shard: &shard };
+    let Change::Delete { request, version } = Deletion::record_loss(&place, 1) else {
+        panic!("a loss is recorded as a deletion");
+    };
+
+    let loss = deletion(1, request.predicate, version.0, Vec::new());
+    assert!(loss.is_accepted_loss());
+    assert_eq!(loss.lost_shard(), Some(ShardId(7)));
+    assert!(set([loss.clone()]).strip(part()).unwrap().covered.is_empty());
+
+    // Neither the tag nor the version alone names a shard.
+    let real = Deletion { version: Version(1), ..loss };
+    assert!(!real.is_accepted_loss());
+    assert_eq!(real.lost_shard(), None);
+    assert_eq!(deletion(1, tagged(Condition::tag("k", "7")), 0, Vec::new()).lost_shard(), None);
 }
