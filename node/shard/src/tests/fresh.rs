@@ -3,11 +3,13 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use quorate_protocol::select::{
-    Condition, Content, Evaluator, Output, Selection, Selector, SeriesAnswer,
+use quorate_protocol::{
+    point::Point,
+    select::{Condition, Content, Evaluator, Output, Selection, Selector, SeriesAnswer},
 };
 
 use super::{
+    list::batch_in,
     rules::{Map, Rule, host},
     select::{answers, end, expected, model_of, of_cpu, write},
     support::{Journal, SHARD, batch, cell, fold, open, scratch, tiny},
@@ -144,4 +146,20 @@ fn the_newest_rows_need_only_the_columns_of_the_newest_batches() {
     let all = store.inner.reads().indexed.used();
     assert_eq!(2 * (all - one), 49 * (three - one), "{one}, {three} and {all} bytes");
     assert!(one < three);
+}
+
+/// A batch with many measurements gets an index of its blocks, and one with few is searched.
+#[test]
+fn a_read_finds_its_measurement_among_any_number_of_others_in_a_batch() {
+    for others in [0, 31, 32, 300] {
+        let dir = scratch();
+        let store = open(Config::default(), dir.path());
+        let names = (0..others).map(|number| format!("m{number}")).chain(["cpu".to_owned()]);
+        let point = |name| Point::builder(name).field("f0", 1_i64).at(0).unwrap();
+        let points: Vec<Point> = names.map(point).collect();
+        Journal::default().append(&store, SHARD, batch_in(SHARD, &points));
+
+        let found = answers(&store, &of_cpu(Condition::default(), ROWS), None);
+        assert_eq!(found.len(), 1, "among {others} others");
+    }
 }

@@ -1,7 +1,7 @@
 //! Any byte of a shard's files may change, and any file may be cut: the shard answers correctly or
 //! reports the damage.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::UNIX_EPOCH};
 
 use quorate_protocol::{
     hash::series_hash,
@@ -9,7 +9,10 @@ use quorate_protocol::{
     select::{Evaluator, Listed, Matcher, Output, Selection},
 };
 
-use super::support::*;
+use super::{
+    rules::{Map, Rule, purge},
+    support::*,
+};
 use crate::{
     Config, EnvError, Listing, ScanFilter, Selecting, ShardError, ShardStore, TagFilter, TagTest,
     TimeSlice,
@@ -284,7 +287,12 @@ fn a_series_key_that_changes_in_an_open_shard_is_neither_copied_nor_rewritten() 
     };
     let dense: Work =
         |store| matches!(now(store.densify(SHARD)), Err(ShardError::BadDirectory { .. }));
-    for is_refused in [pull, dense] {
+    let purged: Work = |store| {
+        let map = Map::default();
+        map.delete(&Rule { times: 1_000..1_010, ..Rule::up_to(4) });
+        matches!(purge(&map.serve(store.clone()), SHARD), Err(ShardError::BadDirectory { .. }))
+    };
+    for is_refused in [pull, dense, purged] {
         let dir = scratch();
         filled(dir.path());
         let store = open(config(), dir.path());
@@ -558,19 +566,35 @@ fn a_merge_does_not_drop_blocks_that_a_flipped_key_hides() {
     assert_eq!(runs(&store, SHARD), 2);
 }
 
+fn damage_last_block(store: &ShardStore, root: &Path) {
+    let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
+    let last = |txn: &heed::RoTxn<'_>, tables: &ShardTables| {
+        Ok::<_, EnvError>(tables.runs.last(txn).unwrap().unwrap().1.to_vec())
+    };
+    let block = shard.env.read(last).unwrap();
+    replace(root, &block, 9, block[9] ^ 1);
+}
+
+#[test]
+fn a_proof_does_not_outlive_a_change_of_the_file() {
+    let dir = scratch();
+    filled(dir.path());
+    let store = open(config(), dir.path());
+    assert!(now(store.prove(SHARD)).unwrap().is_good());
+
+    // A file system with a coarse clock could give the changed file its old time.
+    damage_last_block(&store, dir.path());
+    let file = fs::File::options().write(true).open(dir.path().join("7/data.mdb")).unwrap();
+    file.set_modified(UNIX_EPOCH).unwrap();
+    assert!(!now(store.prove(SHARD)).unwrap().is_good());
+}
+
 #[test]
 fn removing_damaged_blocks_keeps_all_others_and_fails_reads_that_are_under_way() {
     let dir = scratch();
     let journal = filled(dir.path());
     let store = open(config(), dir.path());
-    let block = {
-        let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
-        let last = |txn: &heed::RoTxn<'_>, tables: &ShardTables| {
-            Ok::<_, EnvError>(tables.runs.last(txn).unwrap().unwrap().1.to_vec())
-        };
-        shard.env.read(last).unwrap()
-    };
-    replace(dir.path(), &block, 9, block[9] ^ 1);
+    damage_last_block(&store, dir.path());
     assert!(scan_with(&store, SHARD, ScanFilter::default()).is_err());
     assert_eq!((store.with_damaged_blocks(), store.lacks(SHARD)), (vec![SHARD], false));
 

@@ -319,3 +319,10 @@ fn a_page_has_what_is_wanted_and_nobody_reads_one_that_is_not_awaited() {
     assert!(matches!(scan.next_page()[..], [Err(ScanError::Shard(ShardError::Closed))]));
     assert!(scan.next_page().is_empty());
 }
+
+#[test]
+fn a_shard_that_only_lost_nodes_knew_does_not_count_as_dropped() {
+    let map = LiveShards { live: [ShardId(1)].into(), next: ShardId(8), lost: vec![3..5, 6..7] };
+    let dropped: Vec<u64> = (1..10).filter(|id| map.has_dropped(ShardId(*id))).collect();
+    assert_eq!(dropped, [2, 5, 7]);
+}

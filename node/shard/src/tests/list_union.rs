@@ -128,3 +128,21 @@ fn lists_that_exceed_the_cache_are_complete_and_leave_it_within_its_memory() {
         assert!(!store.lease().cover(READ_BYTES / 100 * 22));
     }
 }
+
+#[test]
+fn a_shard_keeps_the_names_that_another_shard_has_brought_into_the_cache() {
+    let dir = scratch();
+    let store = open(Config::default(), dir.path());
+    let mut journal = Journal::default();
+    for (shard, hosts) in [(ShardId(1), ["a", "b", "d"]), (ShardId(2), ["b", "c", "d"])] {
+        let point = |host| Point::builder("m").tag("host", host).field("v", 1_i64).at(0).unwrap();
+        journal.append(&store, shard, batch_in(shard, &hosts.map(point)));
+        fold(&store, shard).unwrap();
+    }
+
+    let listed = Listed::TagValues(vec!["host".into()]);
+    let asked = Asked { measurement: None, condition: Condition::default(), listed };
+    for shards in [&[1, 2][..], &[1], &[2]] {
+        assert_eq!(asked.union(&store, shards, 1 << 20), asked.shard_by_shard(&store, shards));
+    }
+}

@@ -441,3 +441,20 @@ fn stray_rows_go_alone_and_leave_deletions_pending() {
     assert_eq!(scan(&store, SHARD), model);
     assert!(store.verify(SHARD).unwrap().is_good() && purge(&store, SHARD).unwrap());
 }
+
+#[test]
+fn a_purge_finds_a_measurement_whose_name_is_escaped_in_its_keys() {
+    let dir = scratch();
+    let map = Map::default();
+    let store = map.serve(open(tiny(), dir.path()));
+    let journal = fill(&store);
+
+    // The purge looks for the name in the outline only if that is in memory.
+    store.inner.open.pin(SHARD).unwrap().unwrap().outline().unwrap();
+    assert!(store.inner.open.outline(SHARD).is_some());
+
+    let rule = Rule { measurement: Some("cpu load"), ..Rule::up_to(2) };
+    map.delete(&rule);
+    assert!(purge(&store, SHARD).unwrap());
+    assert_content(&scan(&store, SHARD), &without(journal.content(SHARD), &rule));
+}

@@ -1,7 +1,13 @@
 //! Shards whose directories are damaged or gone are noticed and reset, and lack data until repair
 //! has finished.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{
+    fs,
+    path::Path,
+    pin::pin,
+    sync::Arc,
+    task::{Context, Waker},
+};
 
 use quorate_protocol::id::{Sequence, ShardId};
 
@@ -224,4 +230,26 @@ fn damaged_files_that_nobody_puts_aside_stay_where_they_are() {
         now(store.close());
     }
     assert_eq!(names(dir.path()), ["7", "7.stored", "8", "8.stored"]);
+}
+
+#[tokio::test]
+async fn the_end_of_a_refill_does_not_hide_a_loss_that_overtakes_it() {
+    let dir = scratch();
+    filled(dir.path());
+    fs::remove_dir_all(dir.path().join("7")).unwrap();
+    let store = ShardStore::open(tiny(), dir.path(), Executor::Thread).unwrap();
+    let slot = store.inner.slot(SHARD).unwrap();
+
+    // The removal of damaged blocks holds the write lock while it records its loss.
+    let mut refilled = pin!(store.mark_refilled(SHARD));
+    {
+        let _writer = slot.lock_writes().unwrap();
+        assert!(refilled.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        store.inner.note_lacking(&slot);
+    }
+    refilled.await.unwrap();
+    assert!(store.lacks(SHARD));
+
+    store.mark_refilled(SHARD).await.unwrap();
+    assert!(!store.lacks(SHARD));
 }

@@ -271,3 +271,12 @@ fn a_full_disk_refuses_an_image_at_once_and_takes_it_later() {
     install(&store, &file).unwrap();
     assert_content(&scan(&store, SHARD), &source.journal.content(SHARD));
 }
+
+/// A deletion takes its version from the highest one, and would otherwise miss the image's rows.
+#[test]
+fn the_versions_of_an_image_count_without_a_restart() {
+    let dir = scratch();
+    let store = open(tiny(), dir.path());
+    install(&store, &Source::new().file()).unwrap();
+    assert_eq!(store.highest_version(), Version(12));
+}
