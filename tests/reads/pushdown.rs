@@ -15,7 +15,7 @@ use futures_util::future::{join, join_all};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use quorate_client::{
     Client, ClientConfig, Level, Point, Query, WriteOptions,
-    read::{Comparison, Condition, Grid, Pick, Selector},
+    read::{Comparison, Condition, Grid, Listed, Pick, Selector},
 };
 use quorate_protocol::{
     change::{Change, PolicySpec},
@@ -388,6 +388,23 @@ fn rows_travel_only_for_the_series_that_differ_and_in_one_request() {
         assert_eq!((agreed, differed, pages), (95.0, 5.0, 4.0));
         // The rows of five series from two owners are 100 kB, and those of all series 2 MB.
         assert!(few_bytes < 200e3 && bytes < few_bytes + 200e3, "{few_bytes} and {bytes} bytes");
+    });
+}
+
+#[test]
+fn a_list_of_many_shards_has_the_names_that_any_one_owner_lacks() {
+    in_world_of(3_950, HOUR, async |world| {
+        let point = |host: &str, hour: i64| {
+            Point::builder("m").tag("host", host).field("v", 1).at(EPOCH - hour * HOUR).unwrap()
+        };
+        let everywhere: Vec<Point> = (0..6).map(|hour| point("all", hour)).collect();
+        world.write_all(&everywhere).await;
+        let lacking = world.cluster.ids().into_iter();
+        world.write_without(lacking.map(|node| (node, point(&format!("not{node}"), 1)))).await;
+
+        let form = Form::Names(Listed::TagValues(vec!["host".into()]));
+        check(&world.client, &world.model, &[Question { query: Query::all("db"), form }]).await;
+        assert!(world.metric("quorate_client_reads_total", "unions") > 0.0);
     });
 }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use quorate_client::{Client, Query, WriteOptions};
+use quorate_client::{Client, Query, WriteOptions, admin::DeleteQuery, read::RowStream};
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, Version},
@@ -170,33 +170,66 @@ fn a_directory_restored_after_a_power_cut_counts_only_after_its_comparison() {
     });
 }
 
+/// Restarts the third node, which then lacks points and takes long to get them.
+async fn restart_behind(world: &mut Loaded) {
+    world.cluster.stop(THREE).await;
+    // Hints trickle, so the third node gives them all of their head start.
+    let mut config = quorate_node::NodeConfig::default();
+    config.drain.rate_limit = 1;
+    config.drain.message_records = 1;
+    for node in [ONE, TWO] {
+        world.cluster.node(node).reload(&config);
+    }
+    for n in 0..MORE as u64 {
+        let point = [sample(0, 50 + n)];
+        let options = WriteOptions::default();
+        write(&world.client, DATABASE, &point, &options, &world.ledger).await.unwrap();
+    }
+    sleep(seconds(1)).await;
+    world.cluster.restart(THREE).await;
+    world.cluster.wait_up(&world.client, &ALL).await;
+    assert!(proof(&world.client, THREE).await.pending);
+}
+
+async fn read_at_all(reader: &Client) -> RowStream {
+    reader.query(Query { level: Level::All, ..Query::all(DATABASE) }).await.unwrap()
+}
+
+/// The third node may answer a read at all only after it has got every point.
+async fn assert_waits_for_three(world: &Loaded, mut rows: RowStream) {
+    while let Some(series) = rows.next().await {
+        series.unwrap();
+    }
+    assert_eq!(points(&world.client, Some(THREE)).await, Ok(FIRST + MORE));
+}
+
 #[test]
 fn a_read_at_quorum_waits_for_a_comparison_that_is_slow() {
     simulated(async {
         let mut world = begin(4).await;
-        world.cluster.stop(THREE).await;
-        // Hints trickle, so the third node gives them all of their head start.
-        let mut config = quorate_node::NodeConfig::default();
-        config.drain.rate_limit = 1;
-        config.drain.message_records = 1;
+        restart_behind(&mut world).await;
+        assert_waits_for_three(&world, read_at_all(&world.client).await).await;
+        world.cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_read_that_begins_again_with_a_newer_map_still_waits_for_a_comparison() {
+    simulated(async {
+        let mut world = begin(4).await;
+        restart_behind(&mut world).await;
+        let reader = world.cluster.client().await;
+        world.cluster.wait_up(&reader, &ALL).await;
+
+        // A deletion overtakes the requests to two owners, which then refuse the reader's map.
         for node in [ONE, TWO] {
-            world.cluster.node(node).reload(&config);
+            world.cluster.net().block(world.cluster.last_client_host(), host(node));
         }
-        for n in 0..MORE as u64 {
-            let point = [sample(0, 50 + n)];
-            let options = WriteOptions::default();
-            write(&world.client, DATABASE, &point, &options, &world.ledger).await.unwrap();
-        }
-        sleep(seconds(1)).await;
-        world.cluster.restart(THREE).await;
-        world.cluster.wait_up(&world.client, &ALL).await;
-        assert!(proof(&world.client, THREE).await.pending);
-        let all = Query { level: Level::All, ..Query::all(DATABASE) };
-        let mut rows = world.client.query(all).await.unwrap();
-        while let Some(series) = rows.next().await {
-            series.unwrap();
-        }
-        assert_eq!(points(&world.client, Some(THREE)).await, Ok(FIRST + MORE));
+        let rows = read_at_all(&reader).await;
+        let nothing = DeleteQuery::all(DATABASE).tag("unused", "tag");
+        world.client.admin().delete(&nothing).await.unwrap();
+        world.cluster.net().heal_all();
+        assert_waits_for_three(&world, rows).await;
         world.cluster.finish().await;
     });
 }

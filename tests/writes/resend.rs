@@ -155,6 +155,30 @@ fn doubt_about_a_row_survives_resends_that_are_refused() {
 }
 
 #[test]
+fn doubt_about_a_row_survives_retries_that_are_refused() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 715).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 3).await;
+        let all = WriteOptions::at(Level::All);
+        client.write("db", &batch_of(&[sample(0, 0)]), &all).await.unwrap();
+
+        // Only the first attempt is sent. The later ones find that two nodes are down.
+        cluster.isolate(NodeId(2));
+        cluster.isolate(THREE);
+        let options =
+            WriteOptions { retry_for: Duration::from_secs(20), ..WriteOptions::default() };
+        let error = client.write("db", &batch_of(&[sample(0, 1)]), &options).await.unwrap_err();
+        assert_eq!((error.code(), error.kind()), (Code::Unavailable, WriteErrorKind::Indefinite));
+
+        let stored = export(&client, "db", Some(NodeId(1))).await.unwrap();
+        assert!(stored.contains("count=1i"), "{stored}");
+        cluster.net().heal_all();
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn lines_that_are_none_cost_nothing_but_themselves() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 712).await;

@@ -15,6 +15,7 @@ use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
     limit::simulated,
     load::large,
+    net::Link,
     observe::{create_database, export, wait_until},
 };
 use tokio::time::sleep;
@@ -83,6 +84,25 @@ fn only_the_covered_rows_of_an_old_write_fail_and_new_writes_move_past_the_delet
 
         let stored = export(&admin, "db", None).await.unwrap();
         assert_eq!(stored, "m,h=a v=9 3\nm,h=a v=1 20\nm,h=b v=1 1\n");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_covered_row_is_not_acknowledged_if_the_map_with_its_deletion_comes_too_late() {
+    simulated(async {
+        let (cluster, admin, stale) = start(3950, "m v=0 1", 0).await;
+        stale.write("db", &batch("m v=0 2"), stale.options()).await.unwrap();
+        cut_off(&cluster);
+        let deleted = admin.admin().delete(&DeleteQuery::all("db")).await.unwrap();
+        sleep(Duration::from_millis(300)).await;
+        cluster.net().heal_all();
+
+        // The time suffices for the round trip of the write, but not for a second one for the map.
+        let timeout = 3 * Link::default().latency;
+        let old = WriteOptions { timeout, ..WriteOptions::default().version(deleted.version) };
+        let error = stale.write("db", &batch("m v=1 1"), &old).await.unwrap_err();
+        assert_eq!((error.code(), error.kind()), (Code::StaleMeta, WriteErrorKind::Indefinite));
         cluster.finish().await;
     });
 }
