@@ -88,6 +88,13 @@ struct Reading {
     is_lost: bool,
 }
 
+impl Reading {
+    /// The name of each query, with the start of the window that has this reading.
+    fn windows(&self) -> [(String, i64); QUERIES.len()] {
+        QUERIES.map(|query| (query.name.to_owned(), self.time / query.window * query.window))
+    }
+}
+
 /// The query, the window and the tag values of a result.
 type ResultKey = (&'static str, i64, String);
 type Results = BTreeMap<ResultKey, u64>;
@@ -106,6 +113,8 @@ struct World<'a> {
     expired_before: i64,
     /// Whether a bound has cut the window of a result that its command selected.
     has_cut: bool,
+    /// Whether points have left the source. For the write rule, an undo does not take that back.
+    has_moved_out: bool,
 }
 
 /// Computes all windows under the write rule, as a gateway does after late points.
@@ -155,6 +164,7 @@ impl<'a> World<'a> {
             scalings: 0,
             expired_before: 0,
             has_cut: false,
+            has_moved_out: false,
         };
         ql(&scene.client, "ALTER RETENTION POLICY a ON metrics SHARD DURATION 1h").await;
 
@@ -254,7 +264,8 @@ impl<'a> World<'a> {
 
         for report in outcome.unwrap().advice.results {
             self.story.tell(format!("{report:?}"));
-            self.has_cut |= report.name == "m"
+            let is_selected = job.measurement.as_ref().is_none_or(|name| *name == report.name);
+            self.has_cut |= is_selected
                 && report.remarks.iter().any(|remark| remark.why.contains(CUT) && !remark.stays);
 
             // A result is still checked if the command has called its points unchanged.
@@ -284,8 +295,25 @@ impl<'a> World<'a> {
         let gone = self.history.iter().filter(|own| own.is_lost && own.time >= self.expired_before);
         for lost in gone.filter(|own| is_selected(own)) {
             if QUERIES.iter().any(|query| query.source == "a.m" && is_hidden(lost, query)) {
-                let windows = QUERIES.iter().map(|query| query.key(lost));
-                self.named.extend(windows.map(|(name, start, _)| (name.to_owned(), start)));
+                self.named.extend(lost.windows());
+            }
+        }
+    }
+
+    /// Gives up the windows of each lost reading whose total has stayed, and by chance equals the
+    /// scaled points that are left. A command takes such a total for a correction by hand.
+    async fn excuse_chance_matches(&mut self, before: &Results) {
+        let stored = self.stored().await;
+        let matches = |key: &ResultKey, query: &Sums| {
+            let left = self.history.iter().filter(|own| !own.is_lost && query.key(own) == *key);
+            let sum: u64 = left.map(|own| own.value).sum();
+            before.get(key) == Some(&sum) && stored.get(key) == Some(&sum)
+        };
+
+        for lost in self.history.iter().filter(|own| own.is_lost) {
+            if QUERIES.iter().any(|query| query.source == "a.m" && matches(&query.key(lost), query))
+            {
+                self.named.extend(lost.windows());
             }
         }
     }
@@ -345,7 +373,7 @@ impl<'a> World<'a> {
                 return self.check().await;
             }
             // After a loss, the write rule keeps late points out of a total.
-            Action::LatePoint if !self.is_intact() => return,
+            Action::LatePoint if !self.is_intact() || self.has_moved_out => return,
             Action::LatePoint => {
                 let hour = self.dice.one(&[0, 1, 2, 24, 25]).unwrap();
                 self.commands += 1;
@@ -367,7 +395,9 @@ impl<'a> World<'a> {
         assert!(!collides || !self.is_intact() || times != ALWAYS, "{preview:?}");
         let way = self.dice.one(&[OnConflict::Skip, OnConflict::Overwrite]).filter(|_| collides);
 
+        let before = self.stored().await;
         self.run(job, way, is_undone).await;
+        self.has_moved_out |= action == Action::MoveOut;
         if !is_undone {
             let is_selected = |reading: &Reading| {
                 let is_meant = match action {
@@ -391,6 +421,9 @@ impl<'a> World<'a> {
             }
             if action == Action::DeleteSpikes {
                 self.history.retain(|reading| !is_selected(reading));
+            }
+            if matches!(action, Action::Scale | Action::ScaleAll) {
+                self.excuse_chance_matches(&before).await;
             }
         }
         self.check().await;
