@@ -325,6 +325,19 @@ fn a_refused_leave_offers_no_force_that_the_voters_would_refuse() {
 }
 
 #[test]
+fn a_refused_leave_offers_force_if_the_member_that_is_down_has_no_vote() {
+    simulated(async {
+        let mut operator = Operator::start(3, 9).await;
+        operator.must("node-ctl demote n3").await;
+        operator.cluster.stop(NodeId(3)).await;
+
+        let refusal = operator.type_in("node-ctl leave n2 --timeout 1s").await.unwrap_err();
+        assert!(refusal.contains("--yes leaves anyway"), "{refusal}");
+        operator.must("node-ctl leave n2 --timeout 1s --yes").await;
+    });
+}
+
+#[test]
 fn the_advice_for_a_dead_sole_owner_spares_groups_that_lost_nothing() {
     const WEEK: i64 = 7 * 86_400_000_000_000;
     simulated(async {

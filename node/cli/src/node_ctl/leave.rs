@@ -19,6 +19,7 @@ use quorate_protocol::{
     change::Change,
     code::{Class, Code},
     id::{NodeId, ShardId},
+    map::NodeState,
     message::RaftRole,
     shell,
 };
@@ -227,13 +228,15 @@ async fn check_quorums_remain(client: &Client, node: NodeId) -> Result<(), Fail>
         return Ok(());
     };
 
-    // Even --yes needs a majority of the voters that stay. A member that is down may be a voter.
+    // Even --yes needs a majority of the voters that stay. A member that is down may be a voter,
+    // unless it was demoted.
     let mut voters_up = 0;
     let mut voters_down = 0;
     for (id, answer) in &members {
         match answer {
             Ok(answer) if *id == node || answer.status.role == RaftRole::Learner => {}
             Ok(_) => voters_up += 1,
+            Err(_) if map.node(*id).is_some_and(|down| down.state == NodeState::NonVoter) => {}
             Err(_) => voters_down += 1,
         }
     }
