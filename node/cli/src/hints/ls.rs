@@ -55,7 +55,7 @@ pub(super) async fn run(args: LsArgs, env: Env) -> Result<(), Fail> {
     let down = survey.nodes.iter().filter(|(_, answer)| answer.is_none());
     let down: Vec<String> = down.map(|(id, _)| survey.name(*id)).collect();
     let what = if args.marks { "marks" } else { "queues" };
-    Err(Fail::failed(format!("no answer from {}, so its {what} are not listed", down.join(", "))))
+    Err(Fail::failed(format!("no answer from {}, whose {what} are not listed", down.join(", "))))
 }
 
 fn list_queues(survey: &Survey, json: bool) -> Result<(), Fail> {
