@@ -24,14 +24,15 @@ impl CallRows {
         aggregate: Option<AggregateFunction>,
         dimensions: &[String],
     ) -> Option<&'static str> {
-        if matches!(aggregate, Some(AggregateFunction::Integral { .. })) && !self.ignored.is_empty()
-        {
-            return Some(ONE_LINE);
-        }
         if self.skips_changes() {
             return Some(SKIPPED_CHANGES);
         }
-        self.ignores_nothing(dimensions).then_some(NOTHING_IGNORED)
+        if self.ignores_nothing(dimensions) {
+            return Some(NOTHING_IGNORED);
+        }
+
+        let is_integral = matches!(aggregate, Some(AggregateFunction::Integral { .. }));
+        (is_integral && !self.ignored.is_empty()).then_some(ONE_LINE)
     }
 
     /// Whether the call repeats the values of another measurement, but the statement hides some of
