@@ -210,6 +210,14 @@ impl Query {
         self.measurement.as_deref().unwrap_or(source)
     }
 
+    /// Whether two series with equal results also have that result together. That holds for a
+    /// maximum, and not for a sum.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_idempotent(&self) -> bool {
+        self.lineage.is_idempotent()
+    }
+
     /// Whether a field of a measurement may be an input of the result field `result`.
     #[must_use]
     pub fn derives(&self, place: &Place, measurement: &str, field: &str, result: &str) -> bool {

@@ -636,6 +636,74 @@ fn other_results_that_collide_stop_the_command_and_are_listed() {
 }
 
 #[test]
+fn a_cut_window_is_listed_without_a_named_measurement_and_with_a_result_after_the_bound() {
+    // The point of `other` is the only one that the command changes.
+    let points = format!("m,id=x v=1 1\nm,id=x v=2 7200\nother,id=x v=3 {}", DAY + 10);
+    simulated(async {
+        let (cluster, scene) = Scene::start(expiring_at_once(), 1).await;
+        ql(&scene.client, "ALTER RETENTION POLICY a ON metrics SHARD DURATION 1h").await;
+        scene.put(&points).await;
+        create(&scene, "top", "SELECT top(v, 1) AS v INTO b.m FROM a.m GROUP BY time(1d), *").await;
+        expire_before(&scene, DAY / 2).await;
+
+        let unnamed =
+            Job { measurement: None, times: 3 * HOUR * SECOND..i64::MAX, ..rename("x", "y") };
+        let tenfold = rewrite(Some("v"), |change| change.scale = "10".parse().ok());
+        let early = Job { times: i64::MIN..HOUR * SECOND, ..tenfold };
+        assert_eq!(listed(&scene.dry_run(&unnamed).await.results[0], CUT), [0]);
+
+        // The command needs a value to change.
+        super::put(&scene.client, "b", &format!("m,id=z v=1 -{DAY}")).await.unwrap();
+        assert_eq!(listed(&scene.dry_run(&early).await.results[0], CUT), [0]);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_deletion_of_results_by_value_lists_the_window_that_it_cuts() {
+    after_expiry(&format!("m v=1 1\nm v=3 {}", DAY + 10), async |scene, none| {
+        let times = HOUR * SECOND..2 * DAY * SECOND;
+        let job = Job { policy: Some("b".into()), times, ..delete_where(None, "v > 0") };
+        let reports = scene.mend(&job, none).await.unwrap().advice.results;
+        assert_eq!(listed(&reports[0], CUT), [0]);
+    });
+}
+
+#[test]
+fn a_total_that_stays_right_under_its_old_name_is_not_left_over() {
+    on_one_node(async |scene, none| {
+        scene.put("m,id=x v=1 1\nm,id=y v=2 2\nm,id=x v=4 100").await;
+        create(scene, "sums", "SELECT sum(v) AS v INTO b.m FROM a.m GROUP BY time(1h), *").await;
+
+        let job = Job { times: 0..50 * SECOND, ..rename("x", "y") };
+        let outcome = scene.mend(&job, none).await.unwrap();
+        assert_eq!(scene.lines("b").await, "m,id=x v=4 0\nm,id=y v=3 0\n");
+        assert_eq!(outcome.left, 0);
+    });
+}
+
+#[test]
+fn equal_results_of_two_fields_collide_if_they_are_totals() {
+    for (function, collides) in [("sum", true), ("max", false)] {
+        on_one_node(async |scene, none| {
+            scene.put("m v=4 1\nm w=4 2").await;
+            let columns = format!("{function}(v) AS v, {function}(w) AS w");
+            create(scene, "c", &format!("SELECT {columns} INTO b.m FROM a.m GROUP BY time(1h)"))
+                .await;
+
+            let to_w = rewrite(Some("v"), |change| change.field = Some("w".into()));
+            let outcome = scene.mend(&Job { policy: Some("b".into()), ..to_w }, none).await;
+            if collides {
+                stops(outcome, NOT_ADDED);
+            } else {
+                outcome.unwrap();
+                assert_eq!(scene.lines("b").await, "m w=4 0\n");
+            }
+        });
+    }
+}
+
+#[test]
 fn a_field_beside_a_selector_follows_the_selected_point() {
     on_one_node(async |scene, none| {
         scene.put("m w=65535,volts=0.5 1\nm w=900,volts=224 2").await;

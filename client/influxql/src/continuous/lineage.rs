@@ -98,6 +98,17 @@ impl QueryLineage {
         self.origins.len() > 1 || (!self.keeps_names && self.origins.iter().any(is_regex))
     }
 
+    /// Whether two series with equal results also have that result together.
+    pub(super) fn is_idempotent(&self) -> bool {
+        const FUNCTIONS: [&str; 6] = ["min", "max", "first", "last", "mean", "median"];
+
+        let is_listed = |column: &Field| match &column.expr {
+            Expr::Call { name, .. } => FUNCTIONS.contains(&name.as_str()),
+            _ => false,
+        };
+        !self.has_subquery && self.columns.iter().all(is_listed)
+    }
+
     /// Whether a condition may test a stored field.
     pub(super) fn tests_fields(&self, map: &ClusterMap) -> bool {
         self.origins.iter().filter(|origin| !origin.conditions.is_empty()).any(|origin| {

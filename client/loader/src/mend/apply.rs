@@ -129,9 +129,10 @@ impl Mend<'_> {
         let advice = self.correct_results(RunDirection::Apply, &RestoredWindows::new()).await?;
         results.extend(advice.results);
 
-        // A result that was skipped for a collision is gone once its window is computed again.
+        // A result that was skipped for a collision is gone or right once it is computed again.
         if left > 0 && self.job().moves_values() && !results.is_empty() {
-            left = left.min(self.left_by_relocation().await?);
+            let in_source = self.left_by_relocation().await?;
+            left = left.min(in_source.saturating_sub(self.recomputed_in_source().await?));
         }
 
         let advice = Advice { reruns, results, conversions: advice.conversions };

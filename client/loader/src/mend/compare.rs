@@ -155,6 +155,7 @@ impl<'a> ResultFilter<'a> {
                 policy: Some(policy.clone()),
                 measurement: Some(measurement.name.clone()),
                 tags: self.selection.tags.clone(),
+                fields: self.selection.fields.iter().cloned().map(Bytes::from).collect(),
                 from: times.start,
                 to: times.end,
                 ..Read::all(database)

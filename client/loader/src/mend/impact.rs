@@ -162,19 +162,19 @@ impl QueryImpacts {
         Self(queries.into_iter().map(|defined| (defined, QueryImpact::default())).collect())
     }
 
-    /// Returns the impacts on the queries that may write a track in `place`.
+    /// Returns the queries that may write a track in `place`, with the impacts on them.
     pub(super) fn of_writers(
         &mut self,
         place: &Place,
         track: &SeriesField,
-    ) -> Vec<&mut QueryImpact> {
+    ) -> Vec<(&Query, &mut QueryImpact)> {
         let measurement = measurement_name(&track.series);
         let field = String::from_utf8_lossy(&track.field);
         let writers = self
             .0
             .iter_mut()
             .filter(|(defined, _)| defined.query.writes(place, &measurement, Some(&field)));
-        writers.map(|(_, impact)| impact).collect()
+        writers.map(|(defined, impact)| (&defined.query, impact)).collect()
     }
 
     /// Adds values that are written or deleted in `place`.

@@ -11,6 +11,7 @@ use std::{
 use quorate_client::{Bytes, Query as Read};
 use quorate_influxql::continuous::{Place, Query, Selection};
 use quorate_protocol::{
+    message::TagMatch,
     schema::FieldType,
     select::{Condition, Grid, Matcher},
 };
@@ -199,16 +200,33 @@ impl OwnSelectors {
     }
 }
 
+/// Returns a condition that lists values of a tag, in the form that a read with versions takes.
+fn as_tag_list(condition: &Condition) -> Option<TagMatch> {
+    match condition {
+        Condition::TagIn { key, values } if !values.is_empty() => {
+            Some(TagMatch { key: key.clone(), values: values.clone(), pattern: None })
+        }
+        _ => None,
+    }
+}
+
 impl Mend<'_> {
     pub(super) fn own_selectors(&self, query: &Query) -> Result<OwnSelectors> {
+        // A condition on values is not meant for results, and stops a command that it lets match.
+        let mut selectors = self.unfiltered_selectors(query)?;
+        if self.job().filter.is_some() {
+            selectors.measurements.clear();
+        }
+        Ok(selectors)
+    }
+
+    /// Like [`Self::own_selectors`], but as if every value met the job's condition on values.
+    fn unfiltered_selectors(&self, query: &Query) -> Result<OwnSelectors> {
         let job = self.job();
         let tags = Matcher::new(&Condition::All(job.tags.clone()));
 
-        // A condition on values is not meant for results, and stops a command that it lets match.
-        let in_target = self
-            .counts()
-            .iter()
-            .filter(|counts| job.filter.is_none() && self.place(&counts.policy) == *query.target());
+        let in_target =
+            self.counts().iter().filter(|counts| self.place(&counts.policy) == *query.target());
         Ok(OwnSelectors {
             measurements: in_target.map(|counts| counts.measurement.clone()).collect(),
             field: job.field.clone(),
@@ -229,26 +247,33 @@ impl Mend<'_> {
         })
     }
 
-    /// Returns the sources that the job names, for a query of which it changes no point. Their
+    /// Returns the sources that the job selects, for a query of which it changes no point. Their
     /// points may have expired, while the job changes other values, such as some of the results.
     pub(super) fn emptied_sources(&self, query: &Query) -> Result<BTreeSet<ChangedField>> {
         let job = self.job();
         let mut sources = BTreeSet::new();
-        let applies = job.filter.is_none() && !self.is_empty();
-        let Some(measurement) = job.measurement.as_ref().filter(|_| applies) else {
+        if job.filter.is_some() || self.is_empty() {
             return Ok(sources);
-        };
+        }
 
+        let map = self.client.map();
         for policy in self.policies()? {
             // A wildcard would read any field, also one that only the results have.
-            let exists =
-                job.field.is_none() || self.field_in(&self.client.map(), &policy).is_some();
-            if exists && query.reads((&job.database, &policy), measurement, job.field.as_deref()) {
-                sources.insert(ChangedField {
-                    place: self.place(&policy),
-                    measurement: measurement.clone(),
-                    field: job.field.clone(),
-                });
+            if job.field.is_some() && self.field_in(&map, &policy).is_none() {
+                continue;
+            }
+
+            let schema = map.schema_named(&job.database, Some(&policy)).unwrap_or_default();
+            let all = schema.measurements.iter();
+            let measurements = match &job.measurement {
+                Some(named) => vec![named.clone()],
+                None => all.map(|own| String::from_utf8_lossy(&own.name).into_owned()).collect(),
+            };
+            for measurement in measurements {
+                if query.reads((&job.database, &policy), &measurement, job.field.as_deref()) {
+                    let place = self.place(&policy);
+                    sources.insert(ChangedField { place, measurement, field: job.field.clone() });
+                }
             }
         }
         Ok(sources)
@@ -264,19 +289,21 @@ impl Mend<'_> {
         let job = self.job();
         let query = &defined.query;
         let impact = &plan.impact;
-        let selectors = self.own_selectors(query)?;
-        let is_relevant = !self.is_irrelevant_to(defined);
+        let selectors = self.unfiltered_selectors(query)?;
+        let is_relevant = !impact.inputs.is_empty() && !self.is_irrelevant_to(defined);
         let mut kept = KeptByReason::new();
         if !is_relevant && !selectors.select_any() {
             return Ok(kept);
         }
 
-        // A result has the time at which its window begins, which may be before `--from`.
+        // A result has the time at which its window begins, which may be before `--from`, or that
+        // of a selected point, which may be after `--to`.
         let (database, policy) = query.target();
         let horizon = StorageLocation { client: self.client, database, policy, field: None }
             .earliest_accepted_time();
         let first = query.schedule.window(job.times.start).start;
-        let times = first.max(horizon)..job.times.end.min(self.now());
+        let last = query.schedule.window(job.times.end.min(self.now()).saturating_sub(1));
+        let times = first.max(horizon)..last.end;
 
         let kept_tags = job.tags.iter().filter(|tag| tests_only_kept_tags(tag, query));
         let kept_tags: Vec<Condition> = kept_tags.cloned().collect();
@@ -296,6 +323,7 @@ impl Mend<'_> {
             && impact.inputs.iter().all(is_direct);
         let settled_until = self.now() + EARLIEST_ROUNDED_WRITE;
 
+        let listed_tags = kept_tags.iter().filter_map(as_tag_list).collect();
         let tags = Matcher::new(&Condition::All(kept_tags)).map_err(Error::new)?;
         let mut visit = |track: &SeriesField, time, stored: StoredResult| {
             let series = defined.project(&track.series);
@@ -335,10 +363,42 @@ impl Mend<'_> {
 
         let names = impact.inputs.iter().map(|input| query.result_measurement(&input.measurement));
         let measurements = names.map(str::to_owned).chain(selectors.measurements.clone()).collect();
-        let selection = Selection { measurements, ..Selection::default() };
+        let fields = job.field.iter().filter(|_| !is_relevant).cloned().collect();
+        let selection = Selection { measurements, tags: listed_tags, fields };
         let mut filter = ResultFilter::selected(defined, selection);
         filter.read_stored(self.client, &times, &mut visit).await?;
         Ok(kept)
+    }
+
+    /// Counts the results that were computed again under a name that the job moves away, as in a
+    /// window that `--to` cuts. They are right there, and no values that the job has left.
+    pub(super) async fn recomputed_in_source(&self) -> Result<u64> {
+        let job = self.job();
+        let mut found = BTreeSet::new();
+        for defined in self.queries().await? {
+            let mut plans = self.plans.iter().flat_map(|plans| plans.iter());
+            let Some(plan) = plans.find(|plan| plan.query == defined.id) else { continue };
+            if !self.policies()?.iter().any(|policy| self.place(policy) == plan.target) {
+                continue;
+            }
+
+            // A result that was skipped for a collision is not among the saved values.
+            let mut selectors = self.own_selectors(&defined.query)?;
+            let skipped = plan.impact.collisions.keys();
+            selectors.measurements.extend(skipped.map(|track| measurement_name(&track.series)));
+
+            let mut visit = |track: &SeriesField, time, _| {
+                if selectors.select(track, time)
+                    && plan.computes(&track.series, &track.field, time)
+                    && job.target(track).is_ok_and(|target| target != *track)
+                {
+                    found.insert((track.clone(), time));
+                }
+            };
+            let mut filter = ResultFilter::affected(&defined, &plan.impact, &plan.impact.results);
+            filter.read_stored(self.client, &job.times, &mut visit).await?;
+        }
+        Ok(found.len() as u64)
     }
 
     /// For each series of results, returns the windows from its first source point to its last one,

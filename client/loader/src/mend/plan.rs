@@ -67,9 +67,13 @@ impl PiecePlanner<'_> {
 
             // The annotations of two merged points do not count as a separate conflict.
             let is_companion = self.job.moves_companion(&track.field);
-            let is_result = !is_companion && !self.impacts.of_writers(&place, &target).is_empty();
-            // The totals of two series are two parts of a whole, even if they are equal.
-            let joins_results = is_result && target.series != track.series;
+            let writers = self.impacts.of_writers(&place, &target);
+            let is_result = !is_companion && !writers.is_empty();
+
+            // The totals of two series or fields are two parts of a whole, even if they are equal.
+            let joins_totals = is_result
+                && target != *track
+                && !writers.iter().all(|(query, _)| query.is_idempotent());
 
             for timed in values {
                 let value = self.convert(track, timed).filter(|value| {
@@ -77,7 +81,7 @@ impl PiecePlanner<'_> {
                         ValueProblem::Merged
                     } else if stored
                         .at(timed.time)
-                        .is_some_and(|other| joins_results || other != value)
+                        .is_some_and(|other| joins_totals || other != value)
                     {
                         ValueProblem::Taken
                     } else {
@@ -103,7 +107,7 @@ impl PiecePlanner<'_> {
             }
 
             if !collisions.is_empty() {
-                for impact in self.impacts.of_writers(&place, &target) {
+                for (_, impact) in self.impacts.of_writers(&place, &target) {
                     impact.collisions.entry(track.clone()).or_default().extend(&collisions);
                 }
             }
