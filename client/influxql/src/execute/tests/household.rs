@@ -103,7 +103,7 @@ async fn a_call_with_ignoring_is_repeated_in_the_series_of_the_others() {
     assert_eq!(rows, "attic 3.0 0.375; cellar 10.0 0.375");
     assert!(message.is_some_and(|message| message.contains("draws one line")));
 
-    let misspelt = "SELECT integral(kwh IGNORING rom) FROM meter GROUP BY room";
+    let misspelt = "SELECT sum(kwh), integral(kwh IGNORING rom) FROM meter GROUP BY room";
     let (_, message) = answer(&household().await, misspelt).await;
     assert!(message.is_some_and(|message| message.contains("check their spelling")));
 }
