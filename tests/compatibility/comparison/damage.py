@@ -100,6 +100,9 @@ class Scene:
         for number in range(2, len(WRITES)):
             self.write(number, "one")
             cluster.wait("the hints", lambda number=number: cluster.metric("hints_accepted_total") >= (number - 1) * len(others))
+            if number == WRITES.rindex("b"):
+                # The journal's bounds name what the first sync of a segment has covered, so no later write may join that sync.
+                cluster.wait("the first sync of the last segment", self.is_at_rest)
         check(cluster.start(self.first[1:]), "the second node has not started again")
         cluster.wait("its hints", lambda: cluster.metric("hints_pending") <= (len(WRITES) - 2) * len(self.last))
         cluster.wait("the last sync", self.is_at_rest)
