@@ -704,6 +704,32 @@ fn equal_results_of_two_fields_collide_if_they_are_totals() {
 }
 
 #[test]
+fn equal_maxima_of_totals_collide() {
+    on_one_node(async |scene, none| {
+        scene.put("m,id=x v=4 1\nm,id=y v=4 2").await;
+        create(scene, "sums", "SELECT sum(v) AS v INTO b.m FROM a.m GROUP BY time(1h), *").await;
+        create(scene, "peaks", "SELECT max(v) AS v INTO b.peaks FROM b.m GROUP BY time(1d), *")
+            .await;
+
+        let job = Job { measurement: Some("peaks".into()), ..rename("x", "y") };
+        stops(scene.mend(&job, none).await, NOT_ADDED);
+    });
+}
+
+#[test]
+fn a_result_of_all_series_is_named_if_it_is_computed_from_results_that_stay() {
+    let points = format!("m,id=x v=1 1\nm,id=y v=2 2\nm,id=x v=4 {DAY}\nm,id=y v=8 {}", DAY + 1);
+    after_expiry(&points, async |scene, none| {
+        create(scene, "peak", "SELECT max(v) AS v INTO b.peak FROM b.m GROUP BY time(2d)").await;
+
+        let job = Job { policy: Some("a".into()), ..rename("x", "y") };
+        let reports = scene.mend(&job, none).await.unwrap().advice.results;
+        assert_eq!(ql(&scene.client, "SELECT v FROM b.peak").await, "0 12.0");
+        assert_eq!(listed(&reports[1], "results of another query"), [0]);
+    });
+}
+
+#[test]
 fn a_field_beside_a_selector_follows_the_selected_point() {
     on_one_node(async |scene, none| {
         scene.put("m w=65535,volts=0.5 1\nm w=900,volts=224 2").await;

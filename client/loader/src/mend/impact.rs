@@ -76,6 +76,11 @@ impl WindowsBySeries {
     }
 }
 
+fn may_write(query: &Query, place: &Place, track: &SeriesField) -> bool {
+    let field = String::from_utf8_lossy(&track.field);
+    query.writes(place, &measurement_name(&track.series), Some(&field))
+}
+
 /// A field of a query's source whose values change.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct ChangedField {
@@ -162,19 +167,24 @@ impl QueryImpacts {
         Self(queries.into_iter().map(|defined| (defined, QueryImpact::default())).collect())
     }
 
-    /// Returns the queries that may write a track in `place`, with the impacts on them.
+    /// Whether a track in `place` may hold totals, or results that are computed from other results.
+    pub(super) fn has_totals(&self, place: &Place, track: &SeriesField) -> bool {
+        let queries = || self.0.iter().map(|(defined, _)| &defined.query);
+        let is_fed = |query| queries().any(|feeder| feeder.feeds(query));
+        queries()
+            .filter(|query| may_write(query, place, track))
+            .any(|query| !query.is_idempotent() || is_fed(query))
+    }
+
+    /// Returns the impacts on the queries that may write a track in `place`.
     pub(super) fn of_writers(
         &mut self,
         place: &Place,
         track: &SeriesField,
-    ) -> Vec<(&Query, &mut QueryImpact)> {
-        let measurement = measurement_name(&track.series);
-        let field = String::from_utf8_lossy(&track.field);
-        let writers = self
-            .0
-            .iter_mut()
-            .filter(|(defined, _)| defined.query.writes(place, &measurement, Some(&field)));
-        writers.map(|(defined, impact)| (&defined.query, impact)).collect()
+    ) -> Vec<&mut QueryImpact> {
+        let writers =
+            self.0.iter_mut().filter(|(defined, _)| may_write(&defined.query, place, track));
+        writers.map(|(_, impact)| impact).collect()
     }
 
     /// Adds values that are written or deleted in `place`.

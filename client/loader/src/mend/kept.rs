@@ -200,11 +200,14 @@ impl OwnSelectors {
     }
 }
 
-/// Returns a condition that lists values of a tag, in the form that a read with versions takes.
-fn as_tag_list(condition: &Condition) -> Option<TagMatch> {
+/// Returns a simple condition on one tag in the form that a read with versions takes.
+fn as_tag_match(condition: &Condition) -> Option<TagMatch> {
     match condition {
         Condition::TagIn { key, values } if !values.is_empty() => {
             Some(TagMatch { key: key.clone(), values: values.clone(), pattern: None })
+        }
+        Condition::TagMatches { key, pattern } => {
+            Some(TagMatch { key: key.clone(), values: Vec::new(), pattern: Some(pattern.clone()) })
         }
         _ => None,
     }
@@ -323,7 +326,7 @@ impl Mend<'_> {
             && impact.inputs.iter().all(is_direct);
         let settled_until = self.now() + EARLIEST_ROUNDED_WRITE;
 
-        let listed_tags = kept_tags.iter().filter_map(as_tag_list).collect();
+        let tag_matches = kept_tags.iter().filter_map(as_tag_match).collect();
         let tags = Matcher::new(&Condition::All(kept_tags)).map_err(Error::new)?;
         let mut visit = |track: &SeriesField, time, stored: StoredResult| {
             let series = defined.project(&track.series);
@@ -364,7 +367,7 @@ impl Mend<'_> {
         let names = impact.inputs.iter().map(|input| query.result_measurement(&input.measurement));
         let measurements = names.map(str::to_owned).chain(selectors.measurements.clone()).collect();
         let fields = job.field.iter().filter(|_| !is_relevant).cloned().collect();
-        let selection = Selection { measurements, tags: listed_tags, fields };
+        let selection = Selection { measurements, tags: tag_matches, fields };
         let mut filter = ResultFilter::selected(defined, selection);
         filter.read_stored(self.client, &times, &mut visit).await?;
         Ok(kept)
@@ -492,8 +495,7 @@ impl Mend<'_> {
         let overwrites = self.choices.on_conflict == Some(OnConflict::Overwrite)
             && self.has_conflicting_results();
         let is_relevant = overwrites || !self.is_irrelevant_to(defined);
-        let times = dependent.windows().iter().reduce(covering_range);
-        let Some(times) = times.filter(|_| is_relevant) else { return Ok(()) };
+        let Some(times) = dependent.windows().iter().reduce(covering_range) else { return Ok(()) };
 
         let query = &defined.query;
         let selectors = self.own_selectors(query)?;
@@ -502,9 +504,9 @@ impl Mend<'_> {
             let is_named = doubtful(kept).any(|named| named.has(&track.series, time));
 
             // A computation replaces the value that the selectors have given a result.
-            let follows_selectors =
-                selectors.select(track, time) && !plan.computes(&track.series, &track.field, time);
-            if !is_named && !follows_selectors {
+            let is_affected = plan.computes(&track.series, &track.field, time)
+                || (is_relevant && !selectors.select(track, time));
+            if is_affected && !is_named {
                 found.add(query, track, time);
             }
         };

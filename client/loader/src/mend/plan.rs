@@ -67,13 +67,11 @@ impl PiecePlanner<'_> {
 
             // The annotations of two merged points do not count as a separate conflict.
             let is_companion = self.job.moves_companion(&track.field);
-            let writers = self.impacts.of_writers(&place, &target);
-            let is_result = !is_companion && !writers.is_empty();
+            let is_result = !is_companion && !self.impacts.of_writers(&place, &target).is_empty();
 
             // The totals of two series or fields are two parts of a whole, even if they are equal.
-            let joins_totals = is_result
-                && target != *track
-                && !writers.iter().all(|(query, _)| query.is_idempotent());
+            let joins_totals =
+                is_result && target != *track && self.impacts.has_totals(&place, &target);
 
             for timed in values {
                 let value = self.convert(track, timed).filter(|value| {
@@ -107,7 +105,7 @@ impl PiecePlanner<'_> {
             }
 
             if !collisions.is_empty() {
-                for (_, impact) in self.impacts.of_writers(&place, &target) {
+                for impact in self.impacts.of_writers(&place, &target) {
                     impact.collisions.entry(track.clone()).or_default().extend(&collisions);
                 }
             }
