@@ -17,7 +17,7 @@ use quorate_protocol::{
     message::{self, Scan, TagMatch},
     point::key::SeriesName,
     rows::{BlockError, Rows, sparse},
-    select::{Condition, Content, Evaluator},
+    select::{Content, Evaluator},
 };
 
 use super::{
@@ -70,7 +70,7 @@ pub(super) fn for_evaluator(
             });
             (Some(measurement.into()), tags.collect())
         }
-        _ => (selection.measurement.clone(), implied_tags(&selection.condition)),
+        _ => (selection.measurement.clone(), selection.condition.implied_tags()),
     };
 
     let request = Scan {
@@ -86,21 +86,6 @@ pub(super) fn for_evaluator(
         rows: 0,
     };
     QuorumReader::new(shard, Arc::new(request), after)
-}
-
-/// Extracts the tag conditions that a scan can express and that every row matching `condition`
-/// satisfies.
-fn implied_tags(condition: &Condition) -> Vec<TagMatch> {
-    match condition {
-        Condition::All(parts) => parts.iter().flat_map(implied_tags).collect(),
-        Condition::TagIn { key, values } => {
-            vec![TagMatch { key: key.clone(), values: values.clone(), pattern: None }]
-        }
-        Condition::TagMatches { key, pattern } => {
-            vec![TagMatch { key: key.clone(), values: Vec::new(), pattern: Some(pattern.clone()) }]
-        }
-        _ => Vec::new(),
-    }
 }
 
 /// One owner's rows of a series, still encoded.

@@ -234,6 +234,23 @@ impl Condition {
             }
         })
     }
+
+    /// Returns the conditions on tags that a scan can express, and that every matching row meets.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn implied_tags(&self) -> Vec<TagMatch> {
+        match self {
+            Self::All(parts) => parts.iter().flat_map(Self::implied_tags).collect(),
+            Self::TagIn { key, values } if !values.is_empty() => {
+                vec![TagMatch { key: key.clone(), values: values.clone(), pattern: None }]
+            }
+            Self::TagMatches { key, pattern } => {
+                let pattern = Some(pattern.clone());
+                vec![TagMatch { key: key.clone(), values: Vec::new(), pattern }]
+            }
+            _ => Vec::new(),
+        }
+    }
 }
 
 fn copy(text: impl AsRef<[u8]>) -> Bytes {

@@ -11,7 +11,6 @@ use std::{
 use quorate_client::{Bytes, Query as Read};
 use quorate_influxql::continuous::{Place, Query, Selection};
 use quorate_protocol::{
-    message::TagMatch,
     schema::FieldType,
     select::{Condition, Grid, Matcher},
 };
@@ -200,19 +199,6 @@ impl OwnSelectors {
     }
 }
 
-/// Returns a simple condition on one tag in the form that a read with versions takes.
-fn as_tag_match(condition: &Condition) -> Option<TagMatch> {
-    match condition {
-        Condition::TagIn { key, values } if !values.is_empty() => {
-            Some(TagMatch { key: key.clone(), values: values.clone(), pattern: None })
-        }
-        Condition::TagMatches { key, pattern } => {
-            Some(TagMatch { key: key.clone(), values: Vec::new(), pattern: Some(pattern.clone()) })
-        }
-        _ => None,
-    }
-}
-
 impl Mend<'_> {
     pub(super) fn own_selectors(&self, query: &Query) -> Result<OwnSelectors> {
         // A condition on values is not meant for results, and stops a command that it lets match.
@@ -326,7 +312,7 @@ impl Mend<'_> {
             && impact.inputs.iter().all(is_direct);
         let settled_until = self.now() + EARLIEST_ROUNDED_WRITE;
 
-        let tag_matches = kept_tags.iter().filter_map(as_tag_match).collect();
+        let tag_matches = kept_tags.iter().flat_map(Condition::implied_tags).collect();
         let tags = Matcher::new(&Condition::All(kept_tags)).map_err(Error::new)?;
         let mut visit = |track: &SeriesField, time, stored: StoredResult| {
             let series = defined.project(&track.series);
