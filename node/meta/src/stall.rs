@@ -118,10 +118,13 @@ impl DiskStallTracker {
         }
     }
 
-    /// Records the final result of a call, which Raft will see. Any error but a cancellation marks
-    /// the store as damaged.
+    /// Records the final result of a call, which Raft will see. An error marks the store as damaged,
+    /// unless it is a cancellation or a bad sector, after which a start fetches the metadata again.
     pub(super) fn note_end<T>(&self, ended: &Result<T, StoreError>) {
-        if ended.as_ref().is_err_and(|error| !matches!(error, StoreError::Cancelled)) {
+        let recurs = |error: &StoreError| {
+            !matches!(error, StoreError::Cancelled | StoreError::Env(EnvError::Unreadable { .. }))
+        };
+        if ended.as_ref().is_err_and(recurs) {
             self.damaged.store(true, Ordering::Relaxed);
         }
     }

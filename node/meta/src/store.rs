@@ -25,7 +25,7 @@ use super::{MetaConfig, error::StoreError, resident::RecordCache, stall::DiskSta
 use crate::{
     disk_watch::{Call, DiskWatch},
     executor::Executor,
-    lmdb::{EnvError, EnvLimits, Environment, Table},
+    lmdb::{EnvError, EnvLimits, Environment, RawTable, Table},
 };
 
 /// The version of the layout above.
@@ -63,13 +63,13 @@ pub(super) struct MetaStore {
 pub(super) struct MetaTables {
     pub(super) log: Database<'static, U64<BE>, Bytes>,
     pub(super) state: Database<'static, Str, Bytes>,
-    pub(super) map: Table,
+    pub(super) map: RawTable,
 }
 
 impl MetaTables {
     fn of(tables: &[Table; 3]) -> Self {
         let [log, state, map] = tables;
-        Self { log: log.remap_key_type(), state: state.remap_key_type(), map: *map }
+        Self { log: log.remap_key_type(), state: state.remap_key_type(), map: **map }
     }
 
     /// A record of the `state` database.

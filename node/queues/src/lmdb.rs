@@ -1,5 +1,8 @@
 //! Opens, grows and closes the LMDB environments of shards and metadata.
 //!
+//! Damage that comes after the audit fails a transaction: `checksums` knows the last commit and its
+//! pages, `checked_table` checks them during a search, and `faults` survives an unreadable page.
+//!
 //! Invariants: write transactions run only with default flags, so that every commit is synced (no
 //! writable map, no `NO_SYNC`). An `EnvPathClaim` keeps a process from opening a path twice. The
 //! map is resized only while this process has no transaction, because every transaction holds a
@@ -13,8 +16,11 @@
 #![allow(unsafe_code)]
 
 mod audit;
+mod checked_table;
+mod checksums;
 mod cold;
 mod error;
+mod faults;
 mod file_reader;
 mod files;
 mod lock;
@@ -26,14 +32,13 @@ use std::{
     fs::File,
     path::{Path, PathBuf},
     sync::{
-        RwLock, RwLockWriteGuard,
+        Arc, RwLock, RwLockWriteGuard,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
 use heed::{
-    CommitOrAbort, Database, Env, EnvFlags, EnvOpenOptions, MdbError, RoTxn, RwTxn, WithoutTls,
-    types::Bytes,
+    CommitOrAbort, Env, EnvFlags, EnvOpenOptions, MdbError, RoTxn, RwTxn, WithoutTls, types::Bytes,
 };
 use quorate_memory::ignore_poison;
 
@@ -43,24 +48,26 @@ pub use self::{
     files::{is_uninitialized, read_through},
     lock::{lock_bytes, move_lock, remove_lock},
 };
-#[doc(hidden)]
-pub use self::{
-    file_reader::{FileReader, read_once},
-    map::{RecentReads, SMALL_FILE_ENTRIES},
-    prefetch::{DiskWaits, Prefetcher, prefetch_after},
-};
 use self::{
+    checked_table::{CheckedPages, MappedPages},
+    checksums::Mismatch,
+    faults::{FaultGuard, MapFaults},
     lock::{EnvPathClaim, SHARED_MEMORY},
     map::FileMap,
+};
+#[doc(hidden)]
+pub use self::{
+    checked_table::{Entries, RawTable, Table},
+    checksums::PageChecksums,
+    file_reader::{FileReader, read_once},
+    map::RecentReads,
+    prefetch::{DiskWaits, Prefetcher, prefetch_after},
 };
 pub use crate::platform::allocate;
 use crate::{
     disk::is_full,
     platform::{page_cache, user_address_space},
 };
-
-/// A named LMDB database of raw keys and values. It lives as long as its environment.
-pub type Table = Database<'static, Bytes, Bytes>;
 
 /// The size limits of an environment.
 #[derive(Clone, Copy, Debug)]
@@ -108,7 +115,7 @@ enum WriteFailure {
 /// An open LMDB environment and its tables.
 struct OpenEnv<const N: usize> {
     env: Env<WithoutTls>,
-    tables: [Table; N],
+    tables: [RawTable; N],
     /// This field comes last, so that it is dropped after the environment is closed.
     _claim: EnvPathClaim,
 }
@@ -132,13 +139,21 @@ pub struct Environment<const N: usize> {
     /// The offset up to which disk space is allocated for the file.
     allocated_bytes: AtomicU64,
     map: FileMap,
+    checksums: Arc<PageChecksums>,
+    faults: MapFaults,
 }
 
 impl<const N: usize> OpenEnv<N> {
-    fn open(path: &Path, limits: EnvLimits, names: [&str; N]) -> Result<Self, EnvError> {
+    fn open(
+        path: &Path,
+        limits: EnvLimits,
+        names: [&str; N],
+        checksums: &PageChecksums,
+    ) -> Result<Self, EnvError> {
         let wrap = |source| open_error(path, source);
         let dbs = u32::try_from(N).unwrap_or(u32::MAX);
         let claim = EnvPathClaim::take(path).map_err(wrap)?;
+        checksums.check_closed(path)?;
         let is_new = files::create_data(path, write_meta_pages).map_err(wrap)?;
 
         let mut map = round_up(limits.map_bytes);
@@ -172,9 +187,14 @@ impl<const N: usize> OpenEnv<N> {
         }
     }
 
-    fn open_read_only(path: &Path, names: [&str; N]) -> Result<ReadOnly<Self>, EnvError> {
+    fn open_read_only(
+        path: &Path,
+        names: [&str; N],
+        checksums: &PageChecksums,
+    ) -> Result<ReadOnly<Self>, EnvError> {
         let wrap = |source| open_error(path, source);
         let claim = EnvPathClaim::take(path).map_err(wrap)?;
+        checksums.check_closed(path)?;
         let file = File::open(path.join(files::DATA_FILE)).map_err(|e| wrap(e.into()))?;
         let length = file.metadata().map_err(|e| wrap(e.into()))?.len();
         files::prefetch_meta_pages(&file);
@@ -197,6 +217,19 @@ impl<const N: usize> OpenEnv<N> {
             return Ok(ReadOnly::Incomplete);
         };
         Ok(ReadOnly::Whole(Self { env, tables, _claim: claim }))
+    }
+
+    /// Begins a read transaction, and returns it with the id of its commit.
+    fn read_txn(&self) -> heed::Result<(RoTxn<'_, WithoutTls>, usize)> {
+        let txn = match self.env.read_txn() {
+            Err(heed::Error::Mdb(MdbError::ReadersFull)) => {
+                self.env.clear_stale_readers()?;
+                self.env.read_txn()?
+            }
+            other => other?,
+        };
+        let id = txn.id();
+        Ok((txn, id))
     }
 
     /// Extends a file that ends before its last page. The audit has shown that the missing pages
@@ -296,17 +329,19 @@ impl<const N: usize> Environment<N> {
         if data.exists() && !is_uninitialized(&data) {
             Audit::begin(path)?.run(&names)?.check_large(|_| true)?;
         }
-        Self::open_audited(path, limits, names)
+        Self::open_audited(path, limits, names, Arc::default())
     }
 
-    /// As [`Self::open`], for a new file or one that the caller has audited.
+    /// As [`Self::open`], for a new file or one that the caller has audited. The file must match
+    /// what `checksums` knows of it from an earlier opening.
     pub fn open_audited(
         path: &Path,
         limits: EnvLimits,
         names: [&'static str; N],
+        checksums: Arc<PageChecksums>,
     ) -> Result<Self, EnvError> {
-        let opened = OpenEnv::open(path, limits, names)?;
-        Ok(Self { is_writable: true.into(), ..Self::of(opened, path, limits, names)? })
+        let opened = OpenEnv::open(path, limits, names, &checksums)?;
+        Ok(Self { is_writable: true.into(), ..Self::of(opened, path, limits, names, checksums)? })
     }
 
     /// As [`Self::open_audited`], but changes no file until the first write. Until then the
@@ -316,10 +351,13 @@ impl<const N: usize> Environment<N> {
         path: &Path,
         limits: EnvLimits,
         names: [&'static str; N],
+        checksums: Arc<PageChecksums>,
     ) -> Result<Self, EnvError> {
-        match OpenEnv::open_read_only(path, names)? {
-            ReadOnly::Whole(opened) => Self::of(opened, path, limits, names),
-            ReadOnly::Unwritten | ReadOnly::Incomplete => Self::open_audited(path, limits, names),
+        match OpenEnv::open_read_only(path, names, &checksums)? {
+            ReadOnly::Whole(opened) => Self::of(opened, path, limits, names, checksums),
+            ReadOnly::Unwritten | ReadOnly::Incomplete => {
+                Self::open_audited(path, limits, names, checksums)
+            }
         }
     }
 
@@ -328,30 +366,60 @@ impl<const N: usize> Environment<N> {
         path: &Path,
         limits: EnvLimits,
         names: [&'static str; N],
+        checksums: Arc<PageChecksums>,
     ) -> Result<Self, EnvError> {
-        let map = FileMap::default();
-        map.locate(&opened.env).map_err(|source| open_error(path, source))?;
-
-        let opened = RwLock::new(Some(opened));
-        let reserved = AtomicU64::new(0);
-        let long_reads = RwLock::default();
-        let is_writable = false.into();
-        Ok(Self {
-            opened,
-            long_reads,
-            is_writable,
+        let mut environment = Self {
+            opened: RwLock::new(None),
+            long_reads: RwLock::default(),
+            is_writable: false.into(),
             path: path.to_owned(),
             limits,
             names,
-            allocated_bytes: reserved,
-            map,
-        })
+            allocated_bytes: AtomicU64::new(0),
+            map: FileMap::default(),
+            checksums,
+            faults: MapFaults::default(),
+        };
+        environment.opened = RwLock::new(Some(environment.located(opened)?));
+        Ok(environment)
     }
 
-    /// Makes the map of an environment that was opened again the current one.
+    /// Makes the map of an environment that was just opened the current one.
     fn located(&self, opened: OpenEnv<N>) -> Result<OpenEnv<N>, EnvError> {
         self.map.locate(&opened.env).map_err(|source| open_error(&self.path, source))?;
+        self.watched(|| {
+            let caught_up = self.checksums.catch_up(self.pages(&opened), &self.names);
+            caught_up.map_err(|why| self.damaged(why))
+        })?;
         Ok(opened)
+    }
+
+    /// The pages of the open environment.
+    fn pages<'a>(&self, _opened: &'a OpenEnv<N>) -> MappedPages<'a> {
+        // SAFETY: the map changes only while nothing borrows the open environment.
+        unsafe { MappedPages::new(self.map.addresses(), self.map.page_bytes()) }
+    }
+
+    /// Runs `work`, which reads the map. It fails if any page of the map has been unreadable.
+    fn watched<T>(&self, work: impl FnOnce() -> Result<T, EnvError>) -> Result<T, EnvError> {
+        self.check_readable()?;
+        let _watch = self.faults.watch(self.map.addresses());
+        let done = work();
+        self.check_readable().and(done)
+    }
+
+    fn check_readable(&self) -> Result<(), EnvError> {
+        let Some(at) = self.faults.unreadable_offset() else { return Ok(()) };
+        let path = self.path.join(files::DATA_FILE);
+        Err(EnvError::Unreadable { path, at, source: rustix::io::Errno::IO.into() })
+    }
+
+    fn damaged(&self, why: Mismatch) -> EnvError {
+        EnvError::Damaged { path: self.path.join(files::DATA_FILE), why }
+    }
+
+    fn open_for_writing(&self) -> Result<OpenEnv<N>, EnvError> {
+        OpenEnv::open(&self.path, self.limits, self.names, &self.checksums)
     }
 
     /// Whether the environment is open for writing.
@@ -368,7 +436,7 @@ impl<const N: usize> Environment<N> {
         if !self.is_writable() {
             // Close it first, because a path cannot be open twice.
             *exclusive = None;
-            *exclusive = Some(self.located(OpenEnv::open(&self.path, self.limits, self.names)?)?);
+            *exclusive = Some(self.located(self.open_for_writing()?)?);
             self.is_writable.store(true, Ordering::Release);
         }
         Ok(())
@@ -376,9 +444,9 @@ impl<const N: usize> Environment<N> {
 
     fn open_again(&self) -> Result<OpenEnv<N>, EnvError> {
         if self.is_writable() {
-            return OpenEnv::open(&self.path, self.limits, self.names);
+            return self.open_for_writing();
         }
-        match OpenEnv::open_read_only(&self.path, self.names)? {
+        match OpenEnv::open_read_only(&self.path, self.names, &self.checksums)? {
             ReadOnly::Whole(opened) => Ok(opened),
             _ => Err(open_error(&self.path, MdbError::Corrupted.into())),
         }
@@ -403,7 +471,7 @@ impl<const N: usize> Environment<N> {
         loop {
             let opened = ignore_poison(self.opened.read());
             if let Some(opened) = &*opened {
-                return work(opened);
+                return self.watched(|| work(opened));
             }
             drop(opened);
             // No long read needs waiting for while the environment is closed, and this thread may
@@ -427,7 +495,7 @@ impl<const N: usize> Environment<N> {
         let mut exclusive = self.exclusive();
         // Close it first, because a path cannot be open twice.
         *exclusive = None;
-        let opened = OpenEnv::open(&self.path, self.limits, self.names)?;
+        let opened = self.open_for_writing()?;
         // The meta page of a commit that LMDB has rolled back may have reached the disk. The sync
         // replaces it before the pages of that commit are overwritten.
         opened.env.force_sync().map_err(|error| self.wrap(error))?;
@@ -495,19 +563,20 @@ impl<const N: usize> Environment<N> {
         pattern: AccessPattern,
         body: &mut dyn FnMut(&RoTxn<'_>, &[Table; N]),
     ) -> Result<(), EnvError> {
-        self.with(|OpenEnv { env, tables, .. }| {
+        self.with(|opened| {
             let _read_around = self.map.enter(pattern);
-            let txn = match env.read_txn() {
-                Err(heed::Error::Mdb(MdbError::ReadersFull)) => {
-                    env.clear_stale_readers().map_err(|e| self.wrap(e))?;
-                    env.read_txn()
-                }
-                other => other,
-            };
-            let txn = txn.map_err(|e| self.wrap(e))?;
+            let pages = self.pages(opened);
+            let begun = self.checksums.begin(pages, || opened.read_txn());
+            // `commit` is dropped first, as it must be: LMDB may reuse its pages after `txn`.
+            let (txn, commit) =
+                begun.map_err(|why| self.damaged(why))?.map_err(|error| self.wrap(error))?;
+
             let map_end = self.map.addresses().end;
-            prefetch::within_map(map_end, pattern, self.map.is_small(), || body(&txn, tables));
-            Ok(())
+            let run = |tables: &[Table; N]| {
+                prefetch::within_map(map_end, pattern, self.map.is_small(), || body(&txn, tables));
+            };
+            CheckedPages::run(&txn, pages, &self.checksums, &opened.tables, &commit.roots, run)
+                .map_err(|why| self.damaged(why))
         })
     }
 
@@ -533,8 +602,8 @@ impl<const N: usize> Environment<N> {
         &self,
         finish: &mut dyn FnMut(Audit) -> Result<(), EnvError>,
     ) -> Result<(), EnvError> {
-        // A transaction reads the meta pages through the map, so try them without it first.
-        self.file_reader()?.read_ranges(&[self.map.meta_pages()])?;
+        // The audit trusts the meta pages, so compare them with the last known commit first.
+        self.snapshot(AccessPattern::Lookup, &mut |_, _| {})?;
 
         let _long = ignore_poison(self.long_reads.read());
         self.with(|OpenEnv { env, .. }| {
@@ -575,7 +644,7 @@ impl<const N: usize> Environment<N> {
         loop {
             let written = self.with(|opened| {
                 let _read_around = self.map.enter(AccessPattern::Bulk);
-                Ok(try_write(opened, body))
+                self.try_write(opened, body)
             });
             match written? {
                 Ok(()) => return Ok(()),
@@ -600,6 +669,36 @@ impl<const N: usize> Environment<N> {
                 Err(WriteFailure::Body(source)) => return Err(self.wrap(source)),
             }
         }
+    }
+
+    /// Makes one attempt at a write transaction. The outer error says that the file is damaged.
+    fn try_write(
+        &self,
+        opened: &OpenEnv<N>,
+        body: &mut WriteTxnBody<'_, N>,
+    ) -> Result<Result<(), WriteFailure>, EnvError> {
+        let pages = self.pages(opened);
+        let txn = opened.env.write_txn();
+        self.checksums.begin_write(pages).map_err(|why| self.damaged(why))?;
+
+        let tables = opened.tables.map(Table::for_writing);
+        let txn = match txn.and_then(|mut txn| body(&mut txn, &tables).map(|()| txn)) {
+            Ok(txn) => txn,
+            Err(heed::Error::Mdb(MdbError::MapFull)) => return Ok(Err(WriteFailure::Map)),
+            Err(other) => return Ok(Err(WriteFailure::Body(other))),
+        };
+
+        // Zeros in the place of an unreadable page must not decide what is written. If the commit
+        // itself meets such a page, the process ends, and the audit at its next start finds it.
+        self.check_readable()?;
+        let committed = self.checksums.commit(pages, &self.names, || {
+            let _unwatched = FaultGuard::watch_nothing();
+            txn.commit()
+        });
+        Ok(committed.map_err(|why| self.damaged(why))?.map_err(|error| match error {
+            heed::Error::Mdb(MdbError::MapFull) => WriteFailure::Map,
+            other => WriteFailure::Commit(other),
+        }))
     }
 
     fn grow(&self) -> Result<(), EnvError> {
@@ -642,35 +741,23 @@ impl<const N: usize> Environment<N> {
     pub fn open_read_only(
         path: &Path,
         names: [&'static str; N],
+        checksums: Arc<PageChecksums>,
     ) -> Result<ReadOnly<Self>, EnvError> {
         let limits = EnvLimits { map_bytes: 0, max_map_bytes: 0, readers: 1 };
-        Ok(match OpenEnv::open_read_only(path, names)? {
-            ReadOnly::Whole(opened) => ReadOnly::Whole(Self::of(opened, path, limits, names)?),
+        Ok(match OpenEnv::open_read_only(path, names, &checksums)? {
+            ReadOnly::Whole(opened) => {
+                ReadOnly::Whole(Self::of(opened, path, limits, names, checksums)?)
+            }
             ReadOnly::Unwritten => ReadOnly::Unwritten,
             ReadOnly::Incomplete => ReadOnly::Incomplete,
         })
     }
 }
 
-fn try_write<const N: usize>(
-    OpenEnv { env, tables, .. }: &OpenEnv<N>,
-    body: &mut WriteTxnBody<'_, N>,
-) -> Result<(), WriteFailure> {
-    let mut txn = env.write_txn().map_err(WriteFailure::Body)?;
-    body(&mut txn, tables).map_err(|error| match error {
-        heed::Error::Mdb(MdbError::MapFull) => WriteFailure::Map,
-        other => WriteFailure::Body(other),
-    })?;
-    txn.commit().map_err(|error| match error {
-        heed::Error::Mdb(MdbError::MapFull) => WriteFailure::Map,
-        other => WriteFailure::Commit(other),
-    })
-}
-
 fn open_tables<const N: usize>(
     env: &Env<WithoutTls>,
     names: [&str; N],
-) -> heed::Result<Option<[Table; N]>> {
+) -> heed::Result<Option<[RawTable; N]>> {
     let done = env.open_databases_and_commit(env.read_txn()?, |opener, txn| {
         let mut tables = Vec::with_capacity(N);
         for name in names {
@@ -691,7 +778,7 @@ fn open_tables<const N: usize>(
 fn create_tables<const N: usize>(
     env: &Env<WithoutTls>,
     names: [&str; N],
-) -> heed::Result<[Table; N]> {
+) -> heed::Result<[RawTable; N]> {
     let txn = env.write_txn()?;
     let done = env.create_databases_and_commit(txn, |opener, txn| {
         let mut tables = Vec::with_capacity(N);

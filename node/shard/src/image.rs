@@ -126,7 +126,7 @@ impl StoreState {
         let path = shard.path.join(DATA_FILE);
         let stamp = File::open(&path).and_then(|file| stamp_of(&file));
         let stamp = stamp.map_err(io_error("read", &path))?;
-        let state = shard.state()?;
+        let state = shard.state().map_err(|error| self.stop_if_damaged(slot, error))?;
         let is_finished =
             state.runs.iter().any(|run| run.dense) && state.runs.iter().all(|run| !run.damaged);
         Ok(is_finished.then_some((stamp, state.highest_version)))

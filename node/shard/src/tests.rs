@@ -27,6 +27,7 @@ mod idle;
 mod images;
 mod ingest;
 mod integrity;
+mod late_damage;
 mod life;
 mod list;
 mod list_union;

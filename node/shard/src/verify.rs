@@ -3,9 +3,9 @@
 //! It works in steps, each of which checks a *page* of about 1 MiB, not to be confused with a page
 //! of LMDB. It begins with an *audit*, which checks the structure of the LMDB file.
 //!
-//! Invariants: each page of the file is read with `read(2)` before it is read through the memory
-//! map, where a bad sector would kill the process. The audit reads the tables, the check of the
-//! runs reads the blocks, and the rest is read between the two. Verification changes no file. Read
+//! Invariants: each page of the file is read with `read(2)`, so that every bad sector is found. The
+//! audit reads the tables, the check of the runs reads the blocks, and the rest is read between the
+//! two. Verification changes no file, except that it repairs the header of a block's pages. Read
 //! transactions last for one page, except for the audit and the checksum, which need one snapshot
 //! of all keys and read no blocks. Folds and compactions may continue: a run that is merged away is
 //! not counted, and the verification begins again if a dense pass rewrites the shard.
@@ -30,7 +30,7 @@ use super::{
     build::work::WriteJob,
     error::ShardError,
     format::{checksum, directory, index::set::IdSet, state},
-    store::handle::{OpenShard, ShardEnv},
+    store::handle::{OpenShard, ShardEnv, new_page_checksums},
 };
 use crate::{executor::Stopped, lmdb::read_through};
 
@@ -178,7 +178,6 @@ impl Verification {
     /// Checks one more page. Returns the report after the last page.
     fn step(&mut self, store: &ShardStore) -> Result<Option<VerifyReport>, ShardError> {
         self.advance(store).map_err(|error| match store.inner.slot(self.shard) {
-            // Any other reader of a bad sector would kill the process.
             Some(slot) if error.is_unreadable() => store.inner.stop_damaged(&slot, &error),
             _ => error,
         })
@@ -359,7 +358,8 @@ pub fn verify_dir(path: &Path) -> Result<VerifyReport, ShardError> {
             Err(precheck::damaged(path, "its format marker is missing"))
         };
     }
-    let Some((env, audit)) = precheck::open_closed(path, false, |_, _| true)? else {
+    let Some((env, audit)) = precheck::open_closed(path, false, |_, _| true, new_page_checksums())?
+    else {
         return Ok(VerifyReport::default());
     };
     read_through(path, 0, u64::MAX)?;

@@ -59,12 +59,7 @@ pub(super) async fn open(
 ) -> Result<Arc<NodeServices>, StartError> {
     let executor = if node_env.inline { Executor::Inline } else { Executor::Thread };
     let key = node_env.env.entropy.next_u64();
-    let crashed_repeatedly = exit_history::begin(&data, node_env.env.clock.wall_ns());
-    if crashed_repeatedly {
-        tracing::warn!(
-            "this node has crashed twice in ten minutes; checking that its files are readable"
-        );
-    }
+    exit_history::begin(&data);
 
     let shards_dir = data.join("shards");
     let names_dir = data.join("stored");
@@ -74,7 +69,6 @@ pub(super) async fn open(
         executor,
         data.watch().clone(),
         key,
-        crashed_repeatedly,
     )?;
     shards.limit_reads(usize::try_from(config.limits.query_bytes).unwrap_or(usize::MAX));
 

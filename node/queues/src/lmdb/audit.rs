@@ -398,7 +398,7 @@ pub fn last_commits(file: &File) -> io::Result<Vec<u8>> {
 }
 
 /// The two meta pages, the newer one first. Commits alternate between them.
-fn meta_pages(file: &File, path: &Path) -> Result<[MetaPage; 2], EnvError> {
+pub(super) fn meta_pages(file: &File, path: &Path) -> Result<[MetaPage; 2], EnvError> {
     let damaged = || EnvError::Damaged {
         path: path.to_owned(),
         why: "its first two pages are not LMDB's meta pages".to_owned(),
@@ -416,7 +416,7 @@ fn meta_pages(file: &File, path: &Path) -> Result<[MetaPage; 2], EnvError> {
     Ok(if odd.transaction > even.transaction { [odd, even] } else { [even, odd] })
 }
 
-fn read(file: &File, path: &Path, at: u64, bytes: usize) -> Result<Vec<u8>, EnvError> {
+pub(super) fn read(file: &File, path: &Path, at: u64, bytes: usize) -> Result<Vec<u8>, EnvError> {
     let mut read = vec![0; bytes];
     match file.read_exact_at(&mut read, at) {
         Ok(()) => Ok(read),

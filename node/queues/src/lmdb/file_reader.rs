@@ -1,16 +1,16 @@
 //! Reads the file of an open environment with `read(2)`, for work that visits all of it once, such
 //! as a verification or a backup.
 //!
-//! Invariants: a bad sector is an error here, while an access through the map would kill the
-//! process. Nothing that is read here gets mapped. The kernel evicts only unmapped pages on advice,
-//! so such work can give back its pages and leave those of queries alone.
+//! Invariants: nothing that is read here gets mapped. The kernel evicts only unmapped pages on
+//! advice, so such work can give back its pages and leave those of queries alone. The only write is
+//! that of a large value's damaged header, whose content follows from the checked leaf.
 
 use std::{fs::File, io, ops::Range, os::unix::fs::FileExt, path::PathBuf};
 
 use super::{
     EnvError,
     map::FileMap,
-    page::PAGE_HEADER_BYTES,
+    page::{self, PAGE_HEADER_BYTES},
     prefetch::{joined, prefetch_ranges},
 };
 use crate::platform::page_cache;
@@ -38,9 +38,8 @@ impl<'a> FileReader<'a> {
         prefetch_ranges(&self.file, values.filter_map(|value| self.map.own_pages(value)));
     }
 
-    /// Returns the bytes of a value of the running transaction. If the value has pages of its own,
-    /// they are read from the file, and their header is checked. The value must never have replaced
-    /// a longer one, whose pages it would keep.
+    /// Returns the bytes of a value of the running read transaction. If the value has pages of its
+    /// own, they are read from the file, and their header is repaired if it is damaged.
     ///
     /// # Errors
     /// [`EnvError::Damaged`] or [`EnvError::Unreadable`].
@@ -49,13 +48,66 @@ impl<'a> FileReader<'a> {
         self.read.push(pages.clone());
 
         let length = PAGE_HEADER_BYTES + value.len();
-        let checked = if self.fill(pages.start, length)? {
-            self.map.check_header(&self.buffer, &pages)
-        } else {
-            Err("it is truncated".to_owned())
-        };
-        checked.map_err(|why| EnvError::Damaged { path: self.path.clone(), why })?;
+        if !self.fill(pages.start, length)? {
+            return Err(self.damaged("it is truncated".to_owned()));
+        }
+        self.repair_header(&pages, PAGE_HEADER_BYTES)?;
         Ok(&self.buffer[PAGE_HEADER_BYTES..length])
+    }
+
+    /// Makes values of the running read transaction safe to delete. LMDB frees the pages that the
+    /// header of a large value names, so a damaged one would cost other data.
+    ///
+    /// # Errors
+    /// [`EnvError::Damaged`]: a header is damaged, and cannot be written.
+    pub fn prepare_deletion(&mut self, values: &[&[u8]]) -> Result<(), EnvError> {
+        let page_bytes = self.map.page_bytes();
+        let large: Vec<_> = values.iter().filter_map(|value| self.map.own_pages(value)).collect();
+        prefetch_ranges(
+            &self.file,
+            large.iter().map(|pages| pages.start..pages.start + page_bytes as u64),
+        );
+
+        for pages in &large {
+            if self.fill(pages.start, PAGE_HEADER_BYTES).unwrap_or(false) {
+                self.repair_header(pages, PAGE_HEADER_BYTES)?;
+            } else {
+                // The page is lost anyway, and a bad sector can be written only as a whole.
+                self.buffer.fill(0);
+                self.repair_header(pages, page_bytes)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the header of a large value again, filled up to `length` with zeros, unless the
+    /// buffer begins with the right one.
+    fn repair_header(&self, pages: &Range<u64>, length: usize) -> Result<(), EnvError> {
+        let page_bytes = self.map.page_bytes() as u64;
+        let first = (pages.start / page_bytes) as usize;
+        let count = ((pages.end - pages.start) / page_bytes) as u32;
+        if page::large_pages(&self.buffer, first) == Some(count as usize) {
+            return Ok(());
+        }
+
+        let mut header = page::large_header(first, count);
+        header.resize(length, 0);
+        let write = |file: File| file.write_all_at(&header, pages.start).and(file.sync_data());
+        File::options().write(true).open(&self.path).and_then(write).map_err(|error| {
+            self.damaged(format!("page {first} is malformed, and cannot be written: {error}"))
+        })?;
+
+        tracing::warn!(
+            file = %self.path.display(),
+            page = first,
+            help = "check the disk",
+            "the header of a page was damaged, and has been written again"
+        );
+        Ok(())
+    }
+
+    fn damaged(&self, why: String) -> EnvError {
+        EnvError::Damaged { path: self.path.clone(), why }
     }
 
     /// Reads ranges of the file, only to find bad sectors.

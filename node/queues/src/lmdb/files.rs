@@ -83,8 +83,7 @@ pub(super) fn no_room(path: &Path) -> bool {
 const READ_BYTES: usize = 1 << 20;
 
 /// Reads about `most` bytes of the environment's file from offset `at`. Returns the next offset, or
-/// `None` at the end of the file. `read(2)` returns an error for a bad sector, while an access
-/// through LMDB's map would kill the process.
+/// `None` at the end of the file. This finds bad sectors in the pages that no table uses too.
 ///
 /// # Errors
 /// [`EnvError::Unreadable`].

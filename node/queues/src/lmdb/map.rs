@@ -31,7 +31,7 @@ use super::{
 use crate::platform::page_cache;
 
 /// In a file with at most this many entries, all pages of the B-trees are upper pages.
-pub const SMALL_FILE_ENTRIES: u64 = 1024;
+const SMALL_FILE_ENTRIES: u64 = 1024;
 /// All pages of a file of at most this size are upper pages, because one request for all of them
 /// takes less time than several for a few.
 const TINY_FILE_BYTES: u64 = 128 << 10;
@@ -75,8 +75,6 @@ struct CacheState {
     file_bytes: u64,
     /// When the file was last found cold.
     found_cold: Option<Instant>,
-    /// Whether all pages of the B-trees were asked for since then, and since the file was mapped.
-    has_all_trees: bool,
     /// The reads that have waited for the disk, and when the first of them did.
     recent: Option<(Instant, RecentReads)>,
 }
@@ -190,7 +188,6 @@ impl FileMap {
         let (remembered, commit) = {
             let mut cache = self.cache.locked();
             cache.found_cold = Some(Instant::now());
-            cache.has_all_trees = false;
             cache.recent = None;
             (cache.upper_pages.clone(), cache.commit)
         };
@@ -227,16 +224,6 @@ impl FileMap {
         }
     }
 
-    /// Asks for all pages of the B-trees, unless they are probably cached.
-    pub(super) fn prefetch_trees(&self, env: &Env<WithoutTls>) {
-        if !std::mem::replace(&mut self.cache.locked().has_all_trees, true)
-            && let Ok(file) = env.try_clone_inner_file()
-            && let Some(trees) = TreeReader::new(&file)
-        {
-            trees.prefetch(&trees.tables().unwrap_or_default(), true);
-        }
-    }
-
     /// The offsets of the pages of a value in the map, if it is so large that it has pages of its
     /// own. Only such a value begins directly after the header of a page.
     pub(super) fn own_pages(&self, value: &[u8]) -> Option<Range<u64>> {
@@ -264,16 +251,9 @@ impl FileMap {
         }
     }
 
-    /// Checks that the header of a large value names exactly these pages.
-    pub(super) fn check_header(&self, header: &[u8], pages: &Range<u64>) -> Result<(), String> {
-        let page_bytes = self.page_bytes.load(Relaxed) as u64;
-        let first = (pages.start / page_bytes) as usize;
-        let count = ((pages.end - pages.start) / page_bytes) as usize;
-        if page::large_pages(header, first) == Some(count) {
-            Ok(())
-        } else {
-            Err(format!("page {first} is malformed"))
-        }
+    /// The size of the file's pages, in bytes.
+    pub(super) fn page_bytes(&self) -> usize {
+        self.page_bytes.load(Relaxed)
     }
 }
 

@@ -1,8 +1,10 @@
-//! The layout of LMDB's pages (data format 1), as far as [`super::audit`] needs it.
+//! The layout of LMDB's pages (data format 1), as far as audits and searches need it.
 //!
 //! Invariant: parsing accepts any bytes, and returns `None` for bytes that LMDB would not have
 //! written. Nothing here reads a file.
 #![expect(clippy::host_endian_bytes, reason = "LMDB's files have the byte order of their machine")]
+
+use std::ops::Range;
 
 /// Page numbers, transaction ids and counts have the size of a pointer.
 const WORD_BYTES: usize = size_of::<usize>();
@@ -57,7 +59,7 @@ fn is_page(bytes: &[u8], number: usize, flags: u16) -> bool {
 }
 
 /// The description of a B-tree.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct BTreeHeader {
     flags: u16,
     pub(super) depth: usize,
@@ -85,7 +87,7 @@ impl BTreeHeader {
 }
 
 /// A commit, as a meta page describes it.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct MetaPage {
     pub(super) page_bytes: usize,
     /// The tree that lists the free pages.
@@ -147,22 +149,77 @@ impl<'a> PageNode<'a> {
     }
 }
 
+/// The free space of a branch or a leaf. The offsets of the nodes come before it, and the nodes
+/// themselves after it.
+pub(super) fn free_space(page: &[u8]) -> Option<Range<usize>> {
+    let lower = usize::from(read_u16(page, WORD_BYTES + 4)?);
+    let upper = usize::from(read_u16(page, WORD_BYTES + 6)?);
+    (PAGE_HEADER_BYTES < lower && lower <= upper && lower % 2 == 0).then_some(lower..upper)
+}
+
+pub(super) fn node_count(page: &[u8]) -> Option<usize> {
+    Some((free_space(page)?.start - PAGE_HEADER_BYTES) / 2)
+}
+
+/// The offset of a node, whose index must be below [`node_count`].
+fn node_offset(page: &[u8], at: usize) -> Option<usize> {
+    read_u16(page, PAGE_HEADER_BYTES + 2 * at).map(usize::from)
+}
+
+/// A node, whose index must be below [`node_count`].
+pub(super) fn node(page: &[u8], at: usize, is_leaf: bool) -> Option<PageNode<'_>> {
+    PageNode::parse(page.get(node_offset(page, at)?..)?, is_leaf)
+}
+
+/// The key of a node, if the page has that many.
+pub(super) fn key(page: &[u8], at: usize) -> Option<&[u8]> {
+    if at < node_count(page)? { Some(node(page, at, false)?.key) } else { None }
+}
+
+/// The index of the first node from `low` on for whose key `is_before` does not hold.
+pub(super) fn partition_point(
+    page: &[u8],
+    mut low: usize,
+    is_before: impl Fn(&[u8]) -> bool,
+) -> Option<usize> {
+    let mut high = node_count(page)?;
+    while low < high {
+        let middle = (low + high) / 2;
+        if is_before(node(page, middle, false)?.key) {
+            low = middle + 1;
+        } else {
+            high = middle;
+        }
+    }
+    Some(low)
+}
+
+/// Adds the offsets of the values that lie in a leaf itself.
+pub(super) fn add_inline_values(leaf: &[u8], values: &mut Vec<Range<usize>>) -> Option<()> {
+    for at in 0..node_count(leaf)? {
+        let offset = node_offset(leaf, at)?;
+        if read_u16(leaf, offset + 4)? == INLINE {
+            let node = node(leaf, at, true)?;
+            let start = offset + NODE_HEADER_BYTES + node.key.len();
+            values.push(start..start + node.size);
+        }
+    }
+    Some(())
+}
+
 /// The nodes of a branch or a leaf, in the order of their keys. LMDB packs them at the end of the
 /// page without gaps, so a wrong offset, size or count shows as a gap or an overlap.
 pub(super) fn nodes(page: &[u8], number: usize, is_leaf: bool) -> Option<Vec<PageNode<'_>>> {
-    // The offsets of the nodes end at `lower`, and the nodes themselves begin at `upper`.
-    let lower = usize::from(read_u16(page, WORD_BYTES + 4)?);
-    let upper = usize::from(read_u16(page, WORD_BYTES + 6)?);
-    let has_nodes = PAGE_HEADER_BYTES < lower && lower <= upper && lower % 2 == 0;
-    if !is_page(page, number, if is_leaf { LEAF_PAGE } else { BRANCH_PAGE }) || !has_nodes {
+    if !is_page(page, number, if is_leaf { LEAF_PAGE } else { BRANCH_PAGE }) {
         return None;
     }
+    let upper = free_space(page)?.end;
 
     let mut nodes = Vec::new();
     let mut places = Vec::new();
-    for pointer in (PAGE_HEADER_BYTES..lower).step_by(2) {
-        let at = usize::from(read_u16(page, pointer)?);
-        let node = PageNode::parse(page.get(at..)?, is_leaf)?;
+    for index in 0..node_count(page)? {
+        let at = node_offset(page, index)?;
+        let node = node(page, index, is_leaf)?;
         places
             .push((at, (NODE_HEADER_BYTES + node.key.len() + node.data.len()).next_multiple_of(2)));
         nodes.push(node);
@@ -182,6 +239,12 @@ pub(super) const fn pages_for(size: usize, page_bytes: usize) -> usize {
 pub(super) fn large_pages(header: &[u8], number: usize) -> Option<usize> {
     let pages = read_u32(header, WORD_BYTES + 4)? as usize;
     is_page(header, number, OVERFLOW_PAGE).then_some(pages)
+}
+
+/// The header of the first page of a large value.
+pub(super) fn large_header(number: usize, pages: u32) -> Vec<u8> {
+    [&number.to_ne_bytes()[..], &[0; 2], &OVERFLOW_PAGE.to_ne_bytes(), &pages.to_ne_bytes()]
+        .concat()
 }
 
 /// The page numbers in a value of the free list, which begins with their count.

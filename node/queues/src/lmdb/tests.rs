@@ -47,7 +47,9 @@ fn a_transaction_may_change_and_free_thousands_of_pages() {
 #[test]
 fn a_write_that_waits_for_an_audit_holds_up_no_read() {
     // The write has to open the environment for writing, or to grow its map.
-    for open in [Environment::open_lazily, Environment::open] {
+    let lazily =
+        |path: &Path, limits, names| Environment::open_lazily(path, limits, names, Arc::default());
+    for open in [lazily, Environment::open] {
         let dir = tempfile::tempdir().unwrap();
         fill(&Environment::open(dir.path(), LIMITS, ["t"]).unwrap(), 0, 1).unwrap();
         let env = &open(dir.path(), LIMITS, ["t"]).unwrap();

@@ -18,7 +18,6 @@ use crate::{
     fault::Step,
     format::{
         block::{BlockView, VersionTable},
-        checksum::{TableChecksum, TableId},
         markers,
         run::{self, BlockKey, KEY_LEN},
         state::{self, SortedRun},
@@ -163,14 +162,7 @@ fn remove(
     markers::note_lacking(&store.open.marker(slot.id))?;
     store.note_lacking(slot);
     job.urgently().commit(Step::Flip, |txn, tables| {
-        let mut change = TableChecksum::default();
-        for key in damaged {
-            if let Some(block) = tables.runs.get(txn, key)? {
-                change.remove(TableId::Runs, key, block);
-                tables.runs.delete(txn, key)?;
-            }
-        }
-        change.record(txn, tables)?;
+        run::delete(txn, tables, damaged.iter().copied())?;
         tables.state.put(txn, state::KEY, &record)
     })?;
 

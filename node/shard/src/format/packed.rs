@@ -11,12 +11,12 @@
 
 use std::{borrow::Cow, cell::RefCell, collections::VecDeque, ops::Bound, rc::Rc};
 
-use heed::{MdbError, RoRange, RoTxn, types::Bytes};
+use heed::{MdbError, RoTxn};
 use quorate_protocol::batch::codec::{Reader, put_bytes, put_varint};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::compressed;
-use crate::lmdb::{Table, prefetch_after};
+use crate::lmdb::{Entries, Table, prefetch_after};
 
 /// No plain key begins with these bytes.
 pub(crate) const PREFIX: [u8; 8] = [0; 8];
@@ -190,7 +190,7 @@ impl<'txn> PackedEntries<'txn> {
         if let (Some(_), Bound::Included(key) | Bound::Excluded(key)) = (found, from) {
             found = page_of(txn, table, key)?.or(found);
         }
-        let mut entries = Self { txn, table: *table, at: None };
+        let mut entries = Self { txn, table: table.clone(), at: None };
         if let Some((key, value)) = found {
             let page = PackedPage::read(key, value)?;
             let position = page.position(from);
@@ -226,7 +226,7 @@ impl<'txn> PackedEntries<'txn> {
 /// Iterates over all entries of a table, ascending.
 pub(crate) struct AllEntries<'txn> {
     packed: PackedEntries<'txn>,
-    plain: RoRange<'txn, Bytes, Bytes>,
+    plain: Entries<'txn>,
     /// The next plain entry, once it was read.
     next: Option<Option<(&'txn [u8], &'txn [u8])>>,
     is_from_page: bool,
@@ -251,7 +251,7 @@ impl<'txn> AllEntries<'txn> {
         })
     }
 
-    /// Whether the last entry came from a page, whose checksum was verified.
+    /// Whether the last entry came from a page.
     pub(crate) const fn is_from_page(&self) -> bool {
         self.is_from_page
     }

@@ -8,14 +8,17 @@
 
 use std::ops::Bound;
 
-use heed::{MdbError, RoTxn, RwTxn};
+use heed::{RoTxn, RwTxn};
 
 use super::{
     block::{BlockView, RowGroup, SharedEntries, SharedRunParts},
     checksum::{TableChecksum, TableId},
     series::SeriesId,
 };
-use crate::lmdb::{Prefetcher, Table};
+use crate::{
+    lmdb::{Prefetcher, Table},
+    store::handle::ShardTables,
+};
 
 pub(crate) const KEY_LEN: usize = 20;
 /// Flipping this bit makes signed times sort correctly as unsigned bytes.
@@ -146,18 +149,15 @@ pub(crate) fn block_after(
     }))
 }
 
-/// Deletes blocks of runs that are not kept, for about the cost of writing `max_bytes`. Returns the
-/// change of the checksum. It fails if `may_free` refuses them.
-pub(crate) fn delete_dead(
-    txn: &mut RwTxn<'_>,
+/// The first blocks of runs that are not kept. Deleting them costs about as much as writing
+/// `max_bytes`.
+pub(crate) fn dead_blocks<'txn>(
+    txn: &'txn RoTxn<'_>,
     runs: &Table,
     is_kept: &dyn Fn(u32) -> bool,
-    may_free: &mut dyn FnMut(&[&[u8]]) -> bool,
     max_bytes: usize,
-) -> heed::Result<TableChecksum> {
-    let mut dead_keys = Vec::new();
-    let mut dead_blocks = Vec::new();
-    let mut change = TableChecksum::default();
+) -> heed::Result<Vec<(BlockKey, &'txn [u8])>> {
+    let mut dead = Vec::new();
     let mut run = 0;
     let mut bytes = 0;
 
@@ -173,12 +173,10 @@ pub(crate) fn delete_dead(
             let from = found.encode();
             for entry in runs.range(txn, &(Bound::Included(&from[..]), Bound::Unbounded))? {
                 let (key, block) = entry?;
-                if BlockKey::decode(key).is_none_or(|key| key.run != found.run) {
+                let Some(key) = BlockKey::decode(key).filter(|key| key.run == found.run) else {
                     break;
-                }
-                dead_blocks.push(block);
-                dead_keys.push(key.to_vec());
-                change.remove(TableId::Runs, key, block);
+                };
+                dead.push((key, block));
                 let has_own_pages = block.len() > OWN_PAGES_BYTES;
                 bytes += block.len() / if has_own_pages { OWN_PAGES_DISCOUNT } else { 1 };
                 if bytes >= max_bytes {
@@ -193,13 +191,24 @@ pub(crate) fn delete_dead(
         run = next;
     }
 
-    if !may_free(&dead_blocks) {
-        return Err(MdbError::Corrupted.into());
+    Ok(dead)
+}
+
+/// Deletes the blocks with these keys, as far as they exist. The headers of their pages must have
+/// been checked.
+pub(crate) fn delete(
+    txn: &mut RwTxn<'_>,
+    tables: &ShardTables,
+    keys: impl Iterator<Item = [u8; KEY_LEN]>,
+) -> heed::Result<()> {
+    let mut change = TableChecksum::default();
+    for key in keys {
+        if let Some(block) = tables.runs.get(txn, &key)? {
+            change.remove(TableId::Runs, &key, block);
+            tables.runs.delete(txn, &key)?;
+        }
     }
-    for key in &dead_keys {
-        runs.delete(txn, key)?;
-    }
-    Ok(change)
+    change.record(txn, tables)
 }
 
 /// Whether any block belongs to a run that is not kept.

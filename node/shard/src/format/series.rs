@@ -146,67 +146,6 @@ pub(crate) fn count(txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Result<u64> 
     Ok(tables.ids.len(txn)?.saturating_add(further.unwrap_or(0)))
 }
 
-/// Checks entries of `keys` against `ids`. Series that follow each other by key mostly do so by id
-/// too, and then need no search.
-#[derive(Default)]
-pub(crate) struct KeyConfirmer<'txn> {
-    /// The id after the last confirmed one.
-    next: SeriesId,
-    /// The entries of `ids` from `next` on.
-    remaining_entries: Option<AllEntries<'txn>>,
-}
-
-impl<'txn> KeyConfirmer<'txn> {
-    /// Fails unless `ids` has the same key for the id.
-    pub(crate) fn confirm(
-        &mut self,
-        txn: &'txn RoTxn<'txn>,
-        tables: &ShardTables,
-        key: &[u8],
-        id: SeriesId,
-    ) -> heed::Result<()> {
-        let following = self.remaining_entries.take();
-        let encoded = id.to_be_bytes();
-
-        // If this id follows the previous one, use the cursor. Otherwise look the id up.
-        let is_same = if std::mem::replace(&mut self.next, id.wrapping_add(1)) == id {
-            let seek = || AllEntries::new(txn, &tables.ids, Bound::Included(&encoded));
-            let following = self.remaining_entries.insert(following.map_or_else(seek, Ok)?);
-            following.next().transpose()? == Some((encoded[..].into(), key.into()))
-        } else {
-            key_of(txn, tables, id)?.as_deref() == Some(key)
-        };
-        if is_same { Ok(()) } else { Err(MdbError::Corrupted.into()) }
-    }
-}
-
-/// Checks a result of [`key_of`] for damage. It passes if it comes from a page, which has a
-/// checksum, or if `keys` has the same id for the key.
-#[expect(clippy::ptr_arg, reason = "`Cow::Owned` tells that the key came from a checksummed page")]
-pub(crate) fn confirm_by_key(
-    txn: &RoTxn<'_>,
-    tables: &ShardTables,
-    key: &Cow<'_, [u8]>,
-    id: SeriesId,
-) -> heed::Result<()> {
-    let is_confirmed = matches!(key, Cow::Owned(_)) || is_in_order(txn, tables, key, id)?;
-    if is_confirmed { Ok(()) } else { Err(MdbError::Corrupted.into()) }
-}
-
-/// Confirms that [`find`] was right to miss a key: fails if `keys` has it.
-pub(crate) fn confirm_absent(
-    txn: &RoTxn<'_>,
-    tables: &ShardTables,
-    key: &[u8],
-) -> heed::Result<()> {
-    let next = InOrder::new(txn, tables, Bound::Included(key))?.next()?;
-    if next.is_some_and(|(next, _)| *next == *key) {
-        Err(MdbError::Corrupted.into())
-    } else {
-        Ok(())
-    }
-}
-
 /// The id of the next new series.
 pub(crate) fn next_id(txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Result<SeriesId> {
     let stored = tables.state.get(txn, state::NEXT_SERIES)?;

@@ -83,8 +83,8 @@ pub struct Access {
     pub(super) deletions: Option<ShardDeletions>,
     /// How often the shard had lost data when the read began.
     losses: u64,
-    /// Whether the read has called [`OpenShard::check_for_scan`], which it does only once.
-    is_checked: bool,
+    /// Whether the read has asked for the first pages of a cold shard, which it does only once.
+    has_prefetched: bool,
     /// The time slice in which the read works.
     pub(super) time_slice: TimeSlice,
 }
@@ -106,7 +106,7 @@ impl Access {
         let losses = slot.as_ref().map_or(0, |slot| slot.losses());
         let store = Arc::clone(store);
         let time_slice = TimeSlice::default();
-        Ok(Self { store, id, slot, deletions, losses, is_checked: false, time_slice })
+        Ok(Self { store, id, slot, deletions, losses, has_prefetched: false, time_slice })
     }
 
     /// The deletions that may cover stored values now.
@@ -193,8 +193,8 @@ impl Access {
         let mut result = None;
         if let Some(pin) = self.store.open.pin(self.id).map_err(stop)? {
             let shard: &OpenShard = &pin;
-            if !std::mem::replace(&mut self.is_checked, true) {
-                shard.check_for_scan(slot).map_err(stop)?;
+            if !std::mem::replace(&mut self.has_prefetched, true) {
+                shard.env.prefetch_if_cold();
             }
 
             let waits = DiskWaits::watch();

@@ -114,7 +114,7 @@ impl StoreState {
         if let Some(first) = query.in_outline(&outline) {
             return Ok(first);
         }
-        shard.check_for_scan(slot)?;
+        shard.env.prefetch_if_cold();
         shard.env.read_as(AccessPattern::Lookup, |txn, tables| {
             let first = outline::first_key(txn, tables, query.measurement.as_deref());
             first.map_err(|error| shard.env.wrap(error).into())

@@ -77,10 +77,11 @@ impl StoreState {
         let fresh = slot.fresh().within(i64::MIN, i64::MAX, Sequence(u64::MAX));
         let fresh = fresh.iter().map(|entry| entry.batch.header());
         let fresh = fresh.map(|header| of(header.min_time, header.max_time, header.rows.into()));
+        let stop = |error| self.stop_if_damaged(&slot, error);
         let stored = match self.open.outline(shard) {
             Some(outline) => outline.span,
-            None => match self.open.pin(shard)? {
-                Some(open) => outline::span_of(&open.state()?.runs),
+            None => match self.open.pin(shard).map_err(stop)? {
+                Some(open) => outline::span_of(&open.state().map_err(stop)?.runs),
                 None => Spanned::EMPTY,
             },
         };

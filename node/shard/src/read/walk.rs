@@ -8,9 +8,7 @@
 //! Invariants: every wanted series that has an id when the walk passes its key is visited once,
 //! unless [`ActiveSeriesSearch`] has shown that it has no stored row in the time range of the read.
 //! The position of the walk is a key, never an id, because a rewritten shard has other ids.
-//! Selected ids are used only within one opening of the shard. A key decides nothing until a
-//! checksum or a second table has confirmed it, so a flipped bit cannot invent a series, or hide
-//! one that the read asks for by key.
+//! Selected ids are used only within one opening of the shard.
 
 use std::{borrow::Cow, ops::Bound, sync::Arc};
 
@@ -27,7 +25,7 @@ use super::{
 };
 use crate::format::{
     index::{set::IdSet, tag_search::TagSearch},
-    series::{self, InOrder, KeyConfirmer, SeriesId, SeriesLookup},
+    series::{self, InOrder, SeriesId, SeriesLookup},
 };
 
 /// The number of series, wanted or not, that one read transaction visits. This takes some
@@ -155,14 +153,10 @@ impl SeriesWalk {
 
         // Setting `visits` to `SERIES_PER_TXN` ends the page after the current series.
         let mut visits = 0;
-        let mut confirmer = KeyConfirmer::default();
         while let Some((key, id)) = cursor.next()? {
             // The keys of a list were checked when it was made.
             let is_listed = matches!(source, Some(CandidateSeries::List(_)));
             let may_want = !matches!(source, Some(CandidateSeries::Set(ids)) if !ids.contains(id));
-            if may_want && !cursor.is_confirmed() {
-                confirmer.confirm(txn, tables, &key, id)?;
-            }
 
             if is_after_measurement(scope, &key) {
                 return Ok(());
@@ -281,7 +275,6 @@ impl SeriesWalk {
                 continue;
             };
 
-            series::confirm_by_key(txn, tables, &key, *id)?;
             if scope.wants(&key) {
                 list.push((Bytes::copy_from_slice(&key), *id));
             }
@@ -374,11 +367,9 @@ impl WalkSource {
             let keys = scope.series.iter();
             let mut lookups: Vec<_> =
                 keys.map(|key| SeriesLookup { hash: series_hash(key), key, id: 0 }).collect();
-            at.shard.env.scattered_lookups(lookups.len(), || {
-                series::find(txn, tables, &mut lookups)?;
-                let mut missed = lookups.iter().filter(|lookup| lookup.id == 0);
-                missed.try_for_each(|lookup| series::confirm_absent(txn, tables, lookup.key))
-            })?;
+            at.shard
+                .env
+                .scattered_lookups(lookups.len(), || series::find(txn, tables, &mut lookups))?;
 
             // An id of 0 means that the series was not found.
             let ids = lookups.iter().map(|lookup| lookup.id).filter(|id| *id != 0).collect();
@@ -418,14 +409,6 @@ enum SeriesKeyIter<'a> {
 }
 
 impl<'a> SeriesKeyIter<'a> {
-    /// Whether the last key is known to be intact.
-    fn is_confirmed(&self) -> bool {
-        match self {
-            Self::Keys(keys) => keys.is_from_page(),
-            Self::List(_) => true,
-        }
-    }
-
     fn next(&mut self) -> heed::Result<Option<(Cow<'a, [u8]>, SeriesId)>> {
         match self {
             Self::Keys(keys) => keys.next(),

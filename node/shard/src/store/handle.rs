@@ -37,14 +37,28 @@ use crate::{
         summary::{self, FileStamp, PurgeMark, ShardSummary},
     },
     lmdb::{
-        AccessPattern, EnvError, EnvLimits, Environment, Prefetcher, Table, is_uninitialized,
-        remove_lock,
+        AccessPattern, EnvError, EnvLimits, Environment, PageChecksums, Prefetcher, Table,
+        is_uninitialized, remove_lock,
     },
     write::series_cache::{SeriesCache, SeriesCacheContext},
 };
 
 /// The stored names of a shard's tables, in the order in which they are created.
 pub(crate) const TABLE_NAMES: [&str; 6] = ["runs", "series", "ids", "keys", "index", "state"];
+
+/// The checksums for a shard's file that this process has not seen yet. Blocks have their own.
+pub(crate) fn new_page_checksums() -> Arc<PageChecksums> {
+    Arc::new(PageChecksums::without_values_of(TABLE_NAMES[0]))
+}
+
+/// The directory of a shard that has passed [`crate::verify::check_closed`].
+pub(crate) struct CheckedDirectory {
+    pub(crate) path: PathBuf,
+    /// Whether the shard is known to have rows, so that a missing file is an error.
+    pub(crate) is_stored: bool,
+    /// The checksums of that check, as of the last commit since.
+    pub(crate) checksums: Arc<PageChecksums>,
+}
 
 /// The LMDB tables of a shard. Each field has the stored name of its table.
 pub(crate) struct ShardTables {
@@ -64,8 +78,8 @@ pub(crate) struct ShardTables {
 
 impl ShardTables {
     /// Names the tables that were opened in the order of [`TABLE_NAMES`].
-    const fn new(opened: &[Table; TABLE_NAMES.len()]) -> Self {
-        let [runs, series, ids, keys, index, state] = *opened;
+    fn new(opened: &[Table; TABLE_NAMES.len()]) -> Self {
+        let [runs, series, ids, keys, index, state] = opened.clone();
         Self { runs, series, ids, keys, index, state }
     }
 
@@ -206,12 +220,10 @@ fn limits(config: &Config) -> EnvLimits {
 }
 
 impl OpenShard {
-    /// Opens the environment of a directory that has passed [`crate::verify::check_closed`]. With
-    /// `is_stored`, the shard is known to have rows, so a missing file is an error. `outline` is
-    /// the outline that the shard had when it was closed.
+    /// Opens the environment of a shard. `outline` is the outline that the shard had when it was
+    /// closed.
     pub(crate) fn open(
-        path: PathBuf,
-        is_stored: bool,
+        CheckedDirectory { path, is_stored, checksums }: CheckedDirectory,
         config: Config,
         opening: u64,
         outline: Option<Arc<StoredOutline>>,
@@ -224,14 +236,14 @@ impl OpenShard {
         // only.
         let stamp = FileStamp::of(&path).ok();
         let env = if summary::read(&path).is_some() {
-            Environment::open_lazily(&path, limits(&config), TABLE_NAMES)?
+            Environment::open_lazily(&path, limits(&config), TABLE_NAMES, checksums)?
         } else {
             let data = path.join("data.mdb");
             let had_rows = directory::is_filled(&path) || is_stored;
             if had_rows && (!data.exists() || is_uninitialized(&data)) {
                 return Err(ShardError::BadDirectory { path, why: FILE_GONE_REASON });
             }
-            Environment::open_audited(&path, limits(&config), TABLE_NAMES)?
+            Environment::open_audited(&path, limits(&config), TABLE_NAMES, checksums)?
         };
 
         if env.is_writable() {
@@ -287,7 +299,8 @@ impl OpenShard {
         config: Config,
         format: u32,
     ) -> Result<Self, ShardError> {
-        let env = Environment::open_audited(&path, limits(&config), TABLE_NAMES)?;
+        let env =
+            Environment::open_audited(&path, limits(&config), TABLE_NAMES, new_page_checksums())?;
         Ok(Self { format: Mutex::new(format), is_draft: true, ..Self::of(env, path, config, 0)? })
     }
 
@@ -388,7 +401,7 @@ impl OpenShard {
         // The count is read first, so that a write during the transaction makes the outline
         // outdated.
         let writes = self.finished_writes.load(Ordering::Acquire);
-        self.check_if_small()?;
+        self.env.prefetch_if_cold();
         let outline = Arc::new(self.env.read_as(AccessPattern::Lookup, |txn, tables| {
             let runs = self.state_in(txn, tables)?.runs;
             StoredOutline::of(txn, tables, &runs)
@@ -457,20 +470,26 @@ impl OpenShard {
 
     /// Deletes as many blocks of dead runs as fit into one transaction.
     pub(crate) fn delete_dead(&self, among: Option<&[SortedRun]>) -> Result<(), EnvError> {
-        let max = self.config.txn_bytes;
-        let mut damage = None;
-        let deleted = self.write(|txn, tables| {
-            // Read the state within the transaction, so that no run can become live in between.
+        let mut file = self.env.file_reader()?;
+        let keys = self.env.read(|txn, tables| -> Result<_, EnvError> {
+            let wrap = |error| self.env.wrap(error);
             // If the record is damaged, no run is known to be dead.
-            let Some(state) = state::read(txn, tables)? else { return Ok(()) };
-            let is_kept = |run| self.is_kept(&state, among, run);
-            let mut may_free = |blocks: &[&[u8]]| {
-                damage = self.env.check_freeable(blocks).err();
-                damage.is_none()
+            let Some(state) = state::read(txn, tables).map_err(wrap)? else {
+                return Ok(Vec::new());
             };
-            run::delete_dead(txn, &tables.runs, &is_kept, &mut may_free, max)?.record(txn, tables)
-        });
-        damage.map_or(deleted, Err)
+            let is_kept = |run| self.is_kept(&state, among, run);
+            let dead = run::dead_blocks(txn, &tables.runs, &is_kept, self.config.txn_bytes);
+            let (keys, blocks): (Vec<_>, Vec<_>) = dead.map_err(wrap)?.into_iter().unzip();
+            file.prepare_deletion(&blocks)?;
+            Ok(keys)
+        })?;
+
+        self.write(|txn, tables| {
+            // A run may have become live meanwhile, so the state within this transaction decides.
+            let Some(state) = state::read(txn, tables)? else { return Ok(()) };
+            let dead = keys.iter().filter(|key| !self.is_kept(&state, among, key.run));
+            run::delete(txn, tables, dead.map(|key| key.encode()))
+        })
     }
 
     /// The version table of a live run, if it has a readable one. Tables are cached.

@@ -3,9 +3,8 @@
 //!
 //! Invariants: an outline is made from one snapshot, and used only until the next write to the
 //! shard. The cache of listed names (`read::list::name_cache`) relies on this: a shard that still
-//! has the same outline in memory has the same series. Each key of an outline was confirmed by a
-//! checksum or a second table. An outline lives in memory only, and its keys take at most
-//! [`MAX_BYTES`].
+//! has the same outline in memory has the same series. An outline lives in memory only, and
+//! its keys take at most [`MAX_BYTES`].
 
 use std::ops::{Bound, ControlFlow, Range};
 
@@ -15,10 +14,7 @@ use quorate_protocol::{message::Spanned, point::key::measurement_of};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::handle::ShardTables;
-use crate::format::{
-    series::{InOrder, KeyConfirmer},
-    state::SortedRun,
-};
+use crate::format::{series::InOrder, state::SortedRun};
 
 /// The memory for the keys of one outline. It is enough for some dozens of measurements.
 const MAX_BYTES: usize = 4 << 10;
@@ -126,13 +122,9 @@ fn visit_measurements(
         let behind = [&name[..], &[b',' + 1]].concat();
         let from = if name.is_empty() { Bound::Unbounded } else { Bound::Included(&behind[..]) };
         let mut keys = InOrder::new(txn, tables, from)?;
-        let mut confirmer = KeyConfirmer::default();
         let mut steps = 0;
         while steps < MAX_STEPS {
-            let Some((key, id)) = keys.next()? else { return Ok(()) };
-            if !keys.is_from_page() {
-                confirmer.confirm(txn, tables, &key, id)?;
-            }
+            let Some((key, _)) = keys.next()? else { return Ok(()) };
             if measurement_of(&key) == name {
                 steps += 1;
             } else if visit(&key).is_break() {
@@ -176,7 +168,5 @@ pub(crate) fn first_key(
 
 /// The first key within a bound.
 fn seek(txn: &RoTxn<'_>, tables: &ShardTables, from: Bound<&[u8]>) -> heed::Result<Option<Bytes>> {
-    let Some((key, id)) = InOrder::new(txn, tables, from)?.next()? else { return Ok(None) };
-    KeyConfirmer::default().confirm(txn, tables, &key, id)?;
-    Ok(Some(Bytes::copy_from_slice(&key)))
+    Ok(InOrder::new(txn, tables, from)?.next()?.map(|(key, _)| Bytes::copy_from_slice(&key)))
 }

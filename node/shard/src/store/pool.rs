@@ -19,7 +19,7 @@ use quorate_memory::{MutexExt, ignore_poison};
 use quorate_protocol::id::ShardId;
 
 use super::{
-    handle::{FILE_GONE_REASON, OpenShard},
+    handle::{CheckedDirectory, FILE_GONE_REASON, OpenShard},
     limits::OpenShardLimits,
     outline::StoredOutline,
     registry::{OpenShardRegistry, PoolVacancy, UnusedShard},
@@ -31,6 +31,7 @@ use crate::{
     disk_watch::DiskWatch,
     error::ShardError,
     format::{directory, markers, summary},
+    lmdb::PageChecksums,
     verify,
     write::series_cache::SeriesCacheContext,
 };
@@ -256,13 +257,13 @@ impl OpenShards {
 
             // The shard is closed. Checking it, closing another shard and waiting all release the
             // lock, so the loop begins again after each of them.
-            if !registry.checked.contains(&id) {
+            let Some(checksums) = registry.checked.get(&id).cloned() else {
                 self.check(registry, id)?;
                 continue;
-            }
+            };
             let vacancy = registry.vacancy(&self.limits);
             match vacancy {
-                PoolVacancy::Free => return self.open(registry, id),
+                PoolVacancy::Free => return self.open(registry, id, checksums),
                 PoolVacancy::Close(other) => self.close_unpinned(registry, other),
                 PoolVacancy::Taken if may_wait => {
                     let is_full = |registry: &OpenShardRegistry| {
@@ -279,8 +280,8 @@ impl OpenShards {
     fn check(&self, registry: RegistryGuard<'_>, id: ShardId) -> Result<(), ShardError> {
         let _claim = self.claim(registry, id, false);
         let is_stored = markers::is_stored(&self.marker(id));
-        verify::check_closed(&self.path(id), is_stored)?;
-        self.lock().checked.insert(id);
+        let checksums = verify::check_closed(&self.path(id), is_stored)?;
+        self.lock().checked.insert(id, checksums);
         Ok(())
     }
 
@@ -290,6 +291,7 @@ impl OpenShards {
         &self,
         mut registry: RegistryGuard<'_>,
         id: ShardId,
+        checksums: Arc<PageChecksums>,
     ) -> Result<Option<PinnedShard<'_>>, ShardError> {
         // A shard that was only read keeps the number of its last opening, because its series ids
         // and run ids are still valid.
@@ -307,8 +309,7 @@ impl OpenShards {
         }
         let versions = Arc::clone(&self.versions);
         let shard = OpenShard::open(
-            path,
-            is_stored,
+            CheckedDirectory { path, is_stored, checksums },
             self.config,
             opening,
             outline,
@@ -356,7 +357,7 @@ impl OpenShards {
         self.lock().checked.remove(&id);
         markers::forget(&self.marker(id))?;
         let renamed = directory::rename_dropped(&self.path(id))?;
-        self.lock().clear_damage(id);
+        self.lock().forget_files(id);
         // The directory is renamed, so the slow deletion does not need the claim.
         drop(claim);
         renamed.map_or(Ok(true), |path| {
@@ -373,7 +374,7 @@ impl OpenShards {
         let path = self.path(id);
         let aside =
             (!directory::is_removed(&path)).then(|| markers::move_away(&path)).transpose()?;
-        self.lock().clear_damage(id);
+        self.lock().forget_files(id);
         Ok(aside)
     }
 
@@ -392,6 +393,8 @@ impl OpenShards {
         self.wake(registry);
         let Some(_claim) = claim.or_else(|| self.evict(id, REPLACE_WAIT)) else { return Ok(false) };
         summary::remove(&self.path(id));
+        // The new file has commits of its own.
+        self.lock().checked.remove(&id);
         replace().map(|()| true)
     }
 

@@ -64,7 +64,6 @@ use crate::{
         summary::{self, ShardSummary},
     },
     healing::HealingTimeShare,
-    lmdb,
     losses::{Losses, Owner},
     read::repair_worker::RepairThreads,
     write::{fresh::MemtableBudget, memory::FoldMemory, stall::FoldStalls},
@@ -109,20 +108,16 @@ impl ShardStore {
             DiskWatch::default(),
             Arc::new(NoProbe),
             key,
-            false,
         )
     }
 
-    /// Like [`Self::open_keyed`], with the [`markers`] in the separate directory `names`. With
-    /// `after_crash`, the last process ended in a way that an unreadable file may explain, so the
-    /// files that were open then are read through before LMDB maps them.
+    /// Like [`Self::open_keyed`], with the [`markers`] in the separate directory `names`.
     pub fn open_named(
         config: Config,
         [dir, names]: [&Path; 2],
         executor: Executor,
         disk: DiskWatch,
         key: u64,
-        after_crash: bool,
     ) -> Result<Self, ShardError> {
         Self::open_as(
             config,
@@ -131,7 +126,6 @@ impl ShardStore {
             disk,
             Arc::new(NoProbe),
             key,
-            after_crash,
         )
     }
 
@@ -152,7 +146,6 @@ impl ShardStore {
             DiskWatch::default(),
             probe,
             0,
-            false,
         )
     }
 
@@ -163,7 +156,6 @@ impl ShardStore {
         disk: DiskWatch,
         probe: Arc<dyn Probe>,
         key: u64,
-        after_crash: bool,
     ) -> Result<Self, ShardError> {
         let mut ids = directory::list(dir)?;
         // Check all format markers first, so that no shard is changed if any has a newer format.
@@ -196,7 +188,7 @@ impl ShardStore {
             // data.
             let mut lacks = named.get(&id).copied();
             slot.set_suspect(summary::is_outdated(&open.path(id)));
-            match read_summary(&open, dir, id, after_crash) {
+            match read_summary(&open, dir, id) {
                 Ok(Some(found)) => {
                     highest = highest.max(found.highest_version);
                     found_applied = found_applied.max(found.applied);
@@ -293,7 +285,7 @@ fn stop(
     open.mark_poisoned(slot.id);
     let stopped = slot.set_poison(&cause);
     if error.is_damage() {
-        // Reading the shard may kill the process, or return rows that were never written.
+        // Nothing more is read from the files, or written to them.
         open.block(slot.id, &cause);
         slot.set_damaged();
     }
@@ -327,7 +319,6 @@ fn read_summary(
     open: &OpenShards,
     dir: &Path,
     id: ShardId,
-    after_crash: bool,
 ) -> Result<Option<ShardSummary>, ShardError> {
     let path = directory::path(dir, id);
     if !directory::check(&path)? {
@@ -338,9 +329,6 @@ fn read_summary(
             directory::note_filled(&path);
         }
         return Ok(Some(found));
-    }
-    if after_crash && path.join("data.mdb").exists() {
-        lmdb::read_through(&path, 0, u64::MAX)?;
     }
     open.pin(id)?.map(|shard| shard.summary()).transpose()
 }

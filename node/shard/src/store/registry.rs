@@ -32,7 +32,7 @@ use super::{
     limits::{MAPPED_PER_BYTE, OpenShardLimits, READER_BYTES},
     outline::StoredOutline,
 };
-use crate::error::ShardError;
+use crate::{error::ShardError, lmdb::PageChecksums};
 
 struct OpenShardEntry {
     shard: Arc<OpenShard>,
@@ -103,12 +103,11 @@ pub(super) struct OpenShardRegistry {
     /// The shards that were poisoned by a failed sync or by damage. No summary of their state is
     /// saved when they are closed, so the next start must open and recover them.
     pub(super) poisoned_shards: BTreeSet<ShardId>,
-    /// The shards that must not be opened again, with the reason. Reading their files may kill the
-    /// process.
+    /// The shards that must not be opened again, with the reason. Their files are damaged.
     pub(super) blocked: BTreeMap<ShardId, Arc<str>>,
     /// The shards whose files have passed the integrity check that precedes their first opening by
-    /// this process.
-    pub(super) checked: BTreeSet<ShardId>,
+    /// this process, with the checksums by which it notices later damage.
+    pub(super) checked: BTreeMap<ShardId, Arc<PageChecksums>>,
 }
 
 impl OpenShardRegistry {
@@ -220,8 +219,9 @@ impl OpenShardRegistry {
         self.claimed.remove(&id);
     }
 
-    /// Allows a shard to be opened and trusted again, after its damaged files were moved away.
-    pub(super) fn clear_damage(&mut self, id: ShardId) {
+    /// Forgets what was known of a shard's files, after they were moved away.
+    pub(super) fn forget_files(&mut self, id: ShardId) {
+        self.checked.remove(&id);
         self.poisoned_shards.remove(&id);
         self.blocked.remove(&id);
     }

@@ -124,9 +124,6 @@ pub(crate) struct ShardStateSlot {
     pub(crate) unfolded: Mutex<FreshHashes>,
     /// Grows with each batch, block and transaction that a fold or a compaction finishes.
     progress: AtomicU64,
-    /// Credit that scans have collected towards the next comparison of the tables with their
-    /// checksum, in table entries.
-    check_credit: AtomicU64,
 }
 
 /// The exclusive right to compact a shard.
@@ -187,7 +184,6 @@ impl ShardStateSlot {
             has_oversized: AtomicBool::new(false),
             unfolded: Mutex::default(),
             progress: AtomicU64::new(0),
-            check_credit: AtomicU64::new(0),
         }
     }
 
@@ -219,14 +215,6 @@ impl ShardStateSlot {
 
     pub(crate) fn progress(&self) -> u64 {
         self.progress.load(Ordering::Relaxed)
-    }
-
-    /// Adds `credit` towards a check of the tables. If the total covers `cost`, it is spent, and
-    /// the result is true: the caller then runs the check. Only one of several concurrent callers
-    /// gets true.
-    pub(crate) fn pay_for_check(&self, credit: u64, cost: u64) -> bool {
-        let total = self.check_credit.fetch_add(credit, Ordering::Relaxed) + credit;
-        total >= cost && self.check_credit.swap(0, Ordering::Relaxed) >= cost
     }
 
     pub(crate) fn is_waited_for(&self) -> bool {

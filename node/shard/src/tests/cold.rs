@@ -21,7 +21,7 @@ use rustix::fs::{Advice, fadvise};
 use tempfile::TempDir;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{integrity::replace, rules::host, support::*};
+use super::{rules::host, support::*};
 use crate::{
     Config, FirstPages, Selecting, ShardStore, TimeSlice, Wanted,
     executor::Executor,
@@ -229,25 +229,6 @@ fn a_start_does_not_read_the_blocks_that_an_interrupted_merge_has_left() {
     let start = cost(|| assert_eq!(runs(&open(Config::default(), directory.path()), SHARD), 1));
     assert!(start.bytes < directory.file_bytes() / 4, "{start:?}");
     assert_eq!(open(Config::default(), directory.path()).verify(SHARD).unwrap().garbage_blocks, 0);
-}
-
-#[test]
-fn cold_scans_of_a_large_shard_check_its_tables_seldom_but_not_never() {
-    let Some(directory) = ColdDirectory::new() else { return };
-    let store = open(Config::default(), directory.path());
-    Journal::default().append(&store, SHARD, batch(SHARD, 1, &noise(0..300, 0..1)));
-    fold(&store, SHARD).unwrap();
-
-    // Warm scans would check these 1,200 entries every second time. Only that check finds this
-    // flip.
-    replace(directory.path(), b"host\0\x012\0\x01", 6, b'3');
-    let is_intact_when_cold = |_: &u32| {
-        directory.evict(SHARD);
-        select(&store, Some(1))
-    };
-    let scans = (0..100).take_while(is_intact_when_cold).count();
-    assert!((20..100).contains(&scans), "{scans}");
-    assert_eq!(store.damaged(), [SHARD]);
 }
 
 #[test]

@@ -85,8 +85,7 @@ fn the_reserve_is_on_the_disk_of_the_shards_and_is_refilled() {
     let markers = scratch();
     let directories = [root.as_path(), markers.path()];
     let watch = DiskWatch::default();
-    let store =
-        ShardStore::open_named(Config::default(), directories, Executor::Inline, watch, 0, false);
+    let store = ShardStore::open_named(Config::default(), directories, Executor::Inline, watch, 0);
     let map = Map::default();
     let store = map.serve(store.unwrap());
     store.keep_reserve();

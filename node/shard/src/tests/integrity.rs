@@ -14,10 +14,9 @@ use super::{
     support::*,
 };
 use crate::{
-    Config, EnvError, Listing, ScanFilter, Selecting, ShardError, ShardStore, TagFilter, TagTest,
-    TimeSlice,
+    Config, EnvError, Listing, ScanFilter, Selecting, ShardStore, TagFilter, TagTest, TimeSlice,
     format::{checksum, run::BlockKey},
-    lmdb::{Audit, EnvLimits, Environment},
+    lmdb::{EnvLimits, Environment},
     store::handle::{ShardEnv, ShardTables, TABLE_NAMES},
     verify_dir,
 };
@@ -103,12 +102,6 @@ fn is_reported(what: &str, files: [&[u8]; 2], records: &Journal, model: &Content
         return true;
     }
     assert!(found.as_ref() == Ok(model), "{what}: a wrong answer, and no report");
-
-    // Only a deletion reads the header of a block's pages, so its damage changes no answer.
-    if let Err(error) = store.verify(SHARD) {
-        assert!(error.is_damage() && error.to_string().contains("malformed"), "{what}: {error}");
-        return true;
-    }
 
     // Damage to the free list, or to anything else that only a deletion reads, would show in the
     // next merge.
@@ -285,12 +278,11 @@ fn a_series_key_that_changes_in_an_open_shard_is_neither_copied_nor_rewritten() 
         let (_, items) = now(scan.page(|item| item)).unwrap();
         items.iter().all(Result::is_err)
     };
-    let dense: Work =
-        |store| matches!(now(store.densify(SHARD)), Err(ShardError::BadDirectory { .. }));
+    let dense: Work = |store| now(store.densify(SHARD)).is_err_and(|error| error.is_damage());
     let purged: Work = |store| {
         let map = Map::default();
         map.delete(&Rule { times: 1_000..1_010, ..Rule::up_to(4) });
-        matches!(purge(&map.serve(store.clone()), SHARD), Err(ShardError::BadDirectory { .. }))
+        purge(&map.serve(store.clone()), SHARD).is_err_and(|error| error.is_damage())
     };
     for is_refused in [pull, dense, purged] {
         let dir = scratch();
@@ -328,7 +320,7 @@ pub(super) fn entries(store: &ShardStore, table: &str) -> Vec<Vec<u8>> {
 }
 
 /// Selects one host through the index.
-fn host(name: &'static str) -> ScanFilter {
+pub(super) fn host(name: &'static str) -> ScanFilter {
     let tag = TagFilter { key: "host".into(), test: TagTest::In(vec![name.into()]) };
     ScanFilter { measurement: Some("cpu".into()), tags: vec![tag], ..ScanFilter::default() }
 }
@@ -337,28 +329,6 @@ fn host(name: &'static str) -> ScanFilter {
 fn assert_scan_finds_damage(store: &ShardStore, filter: ScanFilter, what: &str) {
     let found = scan_with(store, SHARD, filter).map(|content| content.len());
     assert!(found.is_err() && store.damaged() == [SHARD], "{what}: {found:?}");
-}
-
-#[test]
-fn a_bit_that_flips_in_any_entry_of_an_open_shard_fails_the_next_scan() {
-    let original = scratch();
-    filled(original.path());
-    for table in &TABLE_NAMES[..5] {
-        let entries = entries(&open_copy(original.path()).1, table);
-        assert!(entries.len() >= 4, "{table}");
-        for entry in entries.iter().step_by(if soak() { 1 } else { 3 }) {
-            let luck = xxhash_rust::xxh3::xxh3_64(entry) as usize;
-            let at = luck % entry.len();
-            let bit = luck >> 32 & 7;
-            let (dir, store) = open_copy(original.path());
-            replace(dir.path(), entry, at, entry[at] ^ 1 << bit);
-            assert_scan_finds_damage(
-                &store,
-                host("2"),
-                &format!("{table}, byte {at} of {entry:?}"),
-            );
-        }
-    }
 }
 
 #[test]
@@ -492,64 +462,6 @@ fn a_flipped_bit_in_the_index_does_not_invent_a_name() {
 }
 
 #[test]
-fn scans_of_a_large_shard_share_the_cost_of_its_checksum() {
-    let dir = scratch();
-    let store = open(config(), dir.path());
-    let cells: Vec<Cell> = (0..700).map(|series| cell(2 + 10 * series, 1, 0, 1)).collect();
-    Journal::default().append(&store, SHARD, batch(SHARD, 1, &cells));
-    fold(&store, SHARD).unwrap();
-    // About 2,800 entries take three scans. This flip hides a series from the index, which no
-    // lookup can notice.
-    replace(dir.path(), b"host\0\x012\0\x01", 6, b'3');
-    for _ in 0..2 {
-        assert_eq!(scan_with(&store, SHARD, host("12")).unwrap().len(), 1);
-    }
-    assert_scan_finds_damage(&store, host("12"), "the third scan");
-}
-
-#[test]
-fn a_damaged_header_of_a_blocks_pages_is_reported_and_frees_no_page() {
-    type Work = fn(&ShardStore) -> bool;
-    let verify: Work = |store| store.verify(SHARD).is_err_and(|error| error.is_damage());
-    let back_up: Work = |store| now(store.describe_image(SHARD)).is_err();
-    let merge: Work = |store| {
-        let noise = |time: i64| cell(2, time, 0, time.pow(5).wrapping_mul(0x9e37_79b9));
-        let cells: Vec<Cell> = (0..2000).map(noise).collect();
-        store.accept(SHARD, Sequence(9), batch(SHARD, 2, &cells)).unwrap();
-        fold(store, SHARD).unwrap();
-        settle(store, SHARD).is_err_and(|error| error.is_damage())
-    };
-
-    let original = scratch();
-    let config = Config { merge_runs: 2, ..config() };
-    let store = open(config, original.path());
-    let noise = |time: i64| cell(2, time, 0, time.pow(5).wrapping_mul(0x85eb_ca6b));
-    let mut journal = Journal::default();
-    journal.append(&store, SHARD, batch(SHARD, 1, &(0..2000).map(noise).collect::<Vec<_>>()));
-    now(store.densify(SHARD)).unwrap();
-    drop(store);
-
-    // The header has the number of the page, its flags, and the number of pages of the value.
-    let intact = fs::read(original.path().join("7/data.mdb")).unwrap();
-    let page = intact.chunks(PAGE).position(|page| page[10..12] == [4, 0]).unwrap();
-    for at in [0, 10, 12] {
-        for is_refused in [verify, back_up, merge] {
-            let mut damaged = intact.clone();
-            damaged[page * PAGE + at] ^= 1;
-            let dir = scratch();
-            fs::create_dir(dir.path().join("7")).unwrap();
-            fs::copy(original.path().join("7/format"), dir.path().join("7/format")).unwrap();
-            fs::write(dir.path().join("7/data.mdb"), damaged).unwrap();
-
-            let store = open(config, dir.path());
-            assert_content(&scan(&store, SHARD), &journal.content(SHARD));
-            assert!(is_refused(&store), "byte {at}");
-            Audit::begin(&dir.path().join("7")).unwrap().run(&TABLE_NAMES).unwrap();
-        }
-    }
-}
-
-#[test]
 fn a_merge_does_not_drop_blocks_that_a_flipped_key_hides() {
     let dir = scratch();
     let store = open(Config { merge_runs: 2, ..config() }, dir.path());
@@ -562,8 +474,8 @@ fn a_merge_does_not_drop_blocks_that_a_flipped_key_hides() {
     let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
     let third = shard.begin_run();
     replace(dir.path(), &BlockKey { run: 2, series: 1, start: 2 }.encode(), 3, third.run() as u8);
-    assert!(matches!(settle(&store, SHARD), Err(ShardError::BadDirectory { .. })));
-    assert_eq!(runs(&store, SHARD), 2);
+    assert!(settle(&store, SHARD).is_err_and(|error| error.is_damage()));
+    assert_eq!(shard.state().unwrap().runs.len(), 2);
 }
 
 fn damage_last_block(store: &ShardStore, root: &Path) {

@@ -138,7 +138,7 @@ fn what_is_known_of_shards_outlives_the_directory_of_all_shards() {
     let known = dir.path().join("stored");
     let open = || {
         let directories = [&root, &known].map(|directory| directory.as_path());
-        ShardStore::open_named(tiny(), directories, Executor::Inline, Default::default(), 0, false)
+        ShardStore::open_named(tiny(), directories, Executor::Inline, Default::default(), 0)
             .unwrap()
     };
 

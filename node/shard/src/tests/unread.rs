@@ -22,7 +22,10 @@ struct Obstacle(ReadOnly<Environment<0>>);
 
 impl Obstacle {
     fn put(root: &Path) -> Self {
-        Self(Environment::open_read_only(&root.join(SHARD.to_string()), []).unwrap())
+        Self(
+            Environment::open_read_only(&root.join(SHARD.to_string()), [], Default::default())
+                .unwrap(),
+        )
     }
 
     fn clear(self) {

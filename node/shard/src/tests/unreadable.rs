@@ -1,14 +1,11 @@
-//! Shards of which the disk cannot read a part. Touching that part through the map would kill the
-//! process, including this test.
+//! Shards of which the disk cannot read a part.
 
 use std::{fs, os::unix::fs::symlink, path::Path};
 
 use quorate_protocol::id::ShardId;
 
 use super::{bad_disk::BadDisk, support::*};
-use crate::{
-    AdmitError, EnvError, ScanFilter, ShardError, ShardStore, executor::Executor, verify_dir,
-};
+use crate::{AdmitError, EnvError, ScanFilter, ShardError, verify_dir};
 
 const OTHER: ShardId = ShardId(8);
 
@@ -39,9 +36,8 @@ fn a_shard_with_an_unreadable_sector_costs_the_node_that_shard_only() {
     let error = verify_dir(&root.join("7")).unwrap_err();
     assert!(matches!(error, ShardError::Env(EnvError::Unreadable { .. })), "{error}");
 
-    let store =
-        ShardStore::open_named(tiny(), [root, root], Executor::Inline, Default::default(), 0, true)
-            .unwrap();
+    let store = open(tiny(), root);
+    assert!(scan_with(&store, SHARD, ScanFilter::default()).is_err());
     assert_eq!(store.unreadable(), [SHARD]);
     assert_eq!(store.stats().poisoned, 1);
     assert!(matches!(store.admit(SHARD, 1), Err(AdmitError::Poisoned(SHARD))));

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     error::ShardError,
     format::state::{self, StateRecord},
-    store::handle::OpenShard,
+    store::handle::{OpenShard, new_page_checksums},
 };
 
 /// Checks the blocks of all live runs, one *page* of about 1 MiB at a time.
@@ -58,8 +58,8 @@ pub(crate) fn open_received(
     path: &Path,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<(ShardEnv, StateRecord), ShardError> {
-    let (env, audit) =
-        open_closed(path, false, is_no_block)?.ok_or_else(|| damaged(path, "it is empty"))?;
+    let (env, audit) = open_closed(path, false, is_no_block, new_page_checksums())?
+        .ok_or_else(|| damaged(path, "it is empty"))?;
     audit.check_large(|_| true)?;
     let state =
         env.read(|txn, tables| state::read(txn, tables).map_err(|error| env.wrap(error)))?;

@@ -4,11 +4,11 @@
 //! Invariants: LMDB maps a file only after an audit of its pages. The node reads or writes a shard
 //! only after its tables have matched their checksum or, without one, each other. These checks read
 //! no blocks, because each read of a block checks it. Tables get a new checksum, by a migration or
-//! in a dense pass, only from data that has passed. While the node runs, scans compare the tables
-//! with their checksum again. The pages of a block are checked when it is verified, and before it
-//! is deleted.
+//! in a dense pass, only from data that has passed. From the first check on, the
+//! [`PageChecksums`] of the file reveal any page of a table that changes. The header of a block's
+//! pages is checked when the block is verified, and before it is deleted.
 
-use std::{collections::BTreeMap, ops::Range, path::Path};
+use std::{collections::BTreeMap, ops::Range, path::Path, sync::Arc};
 
 use heed::RoTxn;
 
@@ -18,23 +18,15 @@ use crate::{
     error::ShardError,
     format::{
         checksum, directory,
-        run::BlockKey,
+        run::{BlockKey, KEY_LEN},
         state::{self, StateRecord},
     },
     lmdb::{
-        AccessPattern, Audit, EnvError, Environment, ReadOnly, SMALL_FILE_ENTRIES, is_uninitialized,
+        AccessPattern, Audit, EnvError, Environment, PageChecksums, ReadOnly, is_uninitialized,
     },
-    store::{
-        handle::{FILE_GONE_REASON, OpenShard, ShardTables, TABLE_NAMES},
-        slot::ShardStateSlot,
-    },
+    store::handle::{FILE_GONE_REASON, OpenShard, ShardTables, TABLE_NAMES, new_page_checksums},
 };
 
-/// The credit that each scan adds towards a check of the tables, in table entries. Hashing that
-/// many takes some tens of microseconds.
-const ENTRIES_PER_SCAN: u64 = SMALL_FILE_ENTRIES;
-/// The check of a larger shard costs this many times as much if its tables come from the disk.
-const COLD_COST_FACTOR: u64 = 32;
 /// The name of the table of runs.
 const RUNS_TABLE: &[u8] = TABLE_NAMES[0].as_bytes();
 
@@ -52,11 +44,12 @@ pub(super) fn open_closed(
     path: &Path,
     is_stored: bool,
     is_listed: fn(&[u8], &[u8]) -> bool,
+    checksums: Arc<PageChecksums>,
 ) -> Result<Option<(ShardEnv, Audit)>, ShardError> {
     let data = path.join("data.mdb");
     if data.exists() && !is_uninitialized(&data) {
         let audit = Audit::begin(path)?.listing(is_listed).run(&[])?;
-        match Environment::open_read_only(path, TABLE_NAMES)? {
+        match Environment::open_read_only(path, TABLE_NAMES, checksums)? {
             ReadOnly::Whole(env) => return Ok(Some((ShardEnv::new(env), audit))),
             ReadOnly::Incomplete => return Err(damaged(path, "a table is missing")),
             ReadOnly::Unwritten => {}
@@ -69,16 +62,21 @@ pub(super) fn open_closed(
     }
 }
 
-/// Checks the directory of a shard before the node opens it, and changes nothing.
-pub(crate) fn check_closed(path: &Path, is_stored: bool) -> Result<(), ShardError> {
+/// Checks the directory of a shard before the node opens it, and changes nothing. Returns the
+/// checksums of the pages that have passed.
+pub(crate) fn check_closed(path: &Path, is_stored: bool) -> Result<Arc<PageChecksums>, ShardError> {
+    let checksums = new_page_checksums();
     if !directory::check(path)? {
-        return Ok(());
+        return Ok(checksums);
     }
 
     // LMDB trusts the pages that it frees. Those of runs are checked only then, because they are
     // most of the file.
     let is_listed = |table: &[u8], _: &[u8]| table != RUNS_TABLE;
-    let Some((env, audit)) = open_closed(path, is_stored, is_listed)? else { return Ok(()) };
+    let Some((env, audit)) = open_closed(path, is_stored, is_listed, Arc::clone(&checksums))?
+    else {
+        return Ok(checksums);
+    };
     let state = read_tables(&env, state::read)?;
     let state = state.ok_or_else(|| damaged(path, "its state record is damaged"))?;
     audit.check_large(|_| true)?;
@@ -91,7 +89,7 @@ pub(crate) fn check_closed(path: &Path, is_stored: bool) -> Result<(), ShardErro
     if !is_whole? {
         return Err(damaged(path, TABLES_DISAGREE));
     }
-    Ok(())
+    Ok(checksums)
 }
 
 /// The part of a file that an audit has read.
@@ -111,52 +109,10 @@ impl OpenShard {
             let audit = audit.listing(is_no_block).run(&TABLE_NAMES)?;
             coverage =
                 AuditCoverage { read_bytes: audit.read_bytes(), unread: audit.unread_ranges() };
-            audit.check_large(|_| true)
+            // That verification also repairs the headers of the entries that the blocks share.
+            audit.check_large(|key| key.len() != KEY_LEN)
         })?;
         Ok(coverage)
-    }
-
-    /// Compares the tables with their checksum at the start of a scan, once scans have collected
-    /// enough credit ([`ENTRIES_PER_SCAN`]).
-    ///
-    /// A scan confirms each key that it returns, but it cannot see an entry that a flipped bit
-    /// hides from its lookups. Only the checksum shows that. A shard of some hundred series is
-    /// checked before every scan. A larger shard is checked less often, in proportion to what
-    /// that costs, so the average cost of a scan stays the same.
-    pub(crate) fn check_for_scan(&self, slot: &ShardStateSlot) -> Result<(), ShardError> {
-        self.check_if(|cost| slot.pay_for_check(ENTRIES_PER_SCAN, cost))
-    }
-
-    /// Compares the tables with their checksum if they are so small that every scan would do so.
-    pub(crate) fn check_if_small(&self) -> Result<(), ShardError> {
-        self.check_if(|_| false)
-    }
-
-    /// Compares the tables with their checksum if they are small, or if `is_due` accepts the cost,
-    /// in entries. A read begins with this, so it also asks for the first pages of a cold shard.
-    fn check_if(&self, is_due: impl FnOnce(u64) -> bool) -> Result<(), ShardError> {
-        let is_cold = self.env.prefetch_if_cold();
-
-        // All tables of a small shard are among those pages.
-        let mut is_large_due = false;
-        let mut matches = read_tables(&self.env, |txn, tables| {
-            let entries =
-                tables.all().iter().map(|table| table.len(txn)).sum::<heed::Result<u64>>()?;
-            if entries <= ENTRIES_PER_SCAN {
-                return checksum::matches(txn, tables);
-            }
-            is_large_due = is_due(if is_cold { entries * COLD_COST_FACTOR } else { entries });
-            Ok(None)
-        })?;
-
-        if is_large_due {
-            self.env.prefetch_tables()?;
-            let compare = |txn: &RoTxn<'_>, tables: &ShardTables| {
-                checksum::matches(txn, tables).map_err(|error| self.env.wrap(error))
-            };
-            matches = self.env.read(compare)?;
-        }
-        if matches == Some(false) { Err(damaged(&self.path, CHECKSUM_MISMATCH)) } else { Ok(()) }
     }
 
     /// Whether the tables of series agree with each other, whatever their checksum says.

@@ -113,7 +113,7 @@ impl RunsCheck {
     /// Checks some more blocks. Returns whether all live runs are done.
     pub(super) fn page(
         &mut self,
-        snapshot: RunsSnapshot<'_, '_>,
+        mut snapshot: RunsSnapshot<'_, '_>,
         report: &mut VerifyReport,
     ) -> Result<bool, EnvError> {
         let RunsSnapshot { env, txn, tables, state, .. } = snapshot;
@@ -127,6 +127,7 @@ impl RunsCheck {
                 let Some(run) = self.next_run(state) else {
                     return Ok(true);
                 };
+                repair_shared_headers(&mut snapshot, run)?;
                 let new = RunCheck::new(txn, tables, run).map_err(|error| env.wrap(error))?;
                 match self.coverage {
                     RunsCoverage::Behind { block, .. } if block.run == run => {
@@ -152,6 +153,19 @@ impl RunsCheck {
 
         Ok(false)
     }
+}
+
+/// Reads the entries that the blocks of a run share, which repairs the headers of their pages.
+fn repair_shared_headers(snapshot: &mut RunsSnapshot<'_, '_>, run: u32) -> Result<(), EnvError> {
+    let wrap = |error| snapshot.env.wrap(error);
+    let first = BlockKey::versions(run).encode();
+    let last = BlockKey::before_blocks(run).encode();
+    let range = (Bound::Included(&first[..]), Bound::Included(&last[..]));
+
+    for entry in snapshot.tables.runs.range(snapshot.txn, &range).map_err(wrap)? {
+        snapshot.file.read_value(entry.map_err(wrap)?.1)?;
+    }
+    Ok(())
 }
 
 impl RunCheck {

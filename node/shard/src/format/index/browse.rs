@@ -7,7 +7,6 @@
 use std::ops::Bound;
 
 use heed::{MdbError, RoTxn};
-use quorate_protocol::point::key::{measurement_of, tags_of, unescaped_tag};
 
 use super::{IndexedName, TRUNCATED_NAME_END, chunk, put_name, take_name};
 use crate::{
@@ -34,7 +33,7 @@ pub(crate) struct PostingChunk<'a> {
     first: SeriesId,
     /// The other ids, still encoded.
     encoded_other_ids: &'a [u8],
-    /// Whether the chunk comes from a packed page, whose checksum was verified.
+    /// Whether the chunk comes from a packed page.
     is_from_page: bool,
 }
 
@@ -44,36 +43,20 @@ impl PostingChunk<'_> {
         Ok(chunk::decode(self.first, self.encoded_other_ids).ok_or(MdbError::Corrupted)?)
     }
 
-    /// Confirms the names of the chunk: fails unless the key of its first series has them. Returns
-    /// false if the chunk has only ids that an unfinished fold has reserved.
-    pub(crate) fn confirm(&self, txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Result<bool> {
-        // A page has a checksum, and is made only of series that exist.
-        if self.is_from_page {
-            return Ok(true);
-        }
-        // The first series nearly always exists, and then the others need not be decoded.
-        if series::key_of(txn, tables, self.first)?.is_some_and(|key| self.describes(&key)) {
+    /// Whether a series has the names of the chunk. An unfinished fold may have left a chunk whose
+    /// ids no series ever gets.
+    pub(crate) fn has_series(&self, txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Result<bool> {
+        // A page is made only of series that exist. Otherwise the first series nearly always does,
+        // and then the others need not be decoded.
+        if self.is_from_page || series::key_of(txn, tables, self.first)?.is_some() {
             return Ok(true);
         }
         for id in self.ids()? {
-            match series::key_of(txn, tables, id)? {
-                Some(key) if self.describes(&key) => return Ok(true),
-                None if id < series::next_id(txn, tables)? => {}
-                _ => return Err(MdbError::Corrupted.into()),
+            if series::key_of(txn, tables, id)?.is_some() {
+                return Ok(true);
             }
         }
         Ok(false)
-    }
-
-    /// Whether a series key has all names of the chunk that are not truncated.
-    fn describes(&self, key: &[u8]) -> bool {
-        let is =
-            |name: &IndexedName<'_>, text: &[u8]| name.as_deref().is_none_or(|name| name == text);
-        let mut tags = std::iter::once((&b""[..], &b""[..])).chain(tags_of(key));
-        is(&self.measurement, measurement_of(key))
-            && tags.any(|(tag, value)| {
-                is(&self.tag, &unescaped_tag(tag)) && is(&self.value, &unescaped_tag(value))
-            })
     }
 }
 

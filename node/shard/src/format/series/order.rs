@@ -12,7 +12,7 @@
 
 use std::{borrow::Cow, collections::VecDeque, ops::Bound};
 
-use heed::{MdbError, RoRange, RoTxn, RwTxn, types};
+use heed::{MdbError, RoTxn, RwTxn};
 
 use super::{SeriesId, id_in};
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
         checksum::{TableChecksum, TableId},
         packed::{FIRST_PLAIN, PREFIX, PackedEntries, is_page},
     },
-    lmdb::{Table, prefetch_after},
+    lmdb::{Entries, Table, prefetch_after},
     store::handle::ShardTables,
 };
 
@@ -201,7 +201,6 @@ pub(crate) struct InOrder<'txn> {
     plain: PlainInOrder<'txn>,
     /// The next series that is not in a packed page, once it was read.
     next: Option<Option<KeyAndId<'txn>>>,
-    is_from_page: bool,
 }
 
 impl<'txn> InOrder<'txn> {
@@ -233,8 +232,14 @@ impl<'txn> InOrder<'txn> {
             .transpose()?;
         let ready = VecDeque::new();
         let behind = before.filter(OrderedKeyEntry::is_short);
-        let plain =
-            PlainInOrder { txn, ids: tables.ids, entries, ready, preceding_entry: behind, from };
+        let plain = PlainInOrder {
+            txn,
+            ids: tables.ids.clone(),
+            entries,
+            ready,
+            preceding_entry: behind,
+            from,
+        };
 
         // The packed series are read from `ids`, beginning with the last page before the start.
         let page =
@@ -242,14 +247,10 @@ impl<'txn> InOrder<'txn> {
         let first = page.and_then(<[u8]>::last_chunk::<8>).map(|id| &id[..]);
         let mut packed =
             PackedEntries::new(txn, &tables.ids, first.map_or(Bound::Unbounded, Bound::Included))?;
-        // A damaged entry of `keys` must not make the search begin too late.
-        if page.is_some() && packed.peek()?.map(|(id, key)| page_key(key, id)).as_deref() != page {
-            return Err(MdbError::Corrupted.into());
-        }
         while packed.peek()?.is_some_and(|(_, key)| !is_within(key, from)) {
             packed.advance();
         }
-        Ok(Self { packed, plain, next: None, is_from_page: false })
+        Ok(Self { packed, plain, next: None })
     }
 
     /// The next key with its id: the lower of the next packed series and the next plain one.
@@ -259,17 +260,11 @@ impl<'txn> InOrder<'txn> {
             plain.as_ref().is_none_or(|(plain_key, _)| **key < **plain_key)
         };
         let packed = self.packed.peek()?.filter(is_first);
-        self.is_from_page = packed.is_some();
         let Some((id, key)) = packed else { return Ok(plain) };
         let series = (key.to_vec().into(), id_in(id)?);
         self.packed.advance();
         self.next = Some(plain);
         Ok(Some(series))
-    }
-
-    /// Whether the last series has come from a page, whose checksum has confirmed it.
-    pub(crate) const fn is_from_page(&self) -> bool {
-        self.is_from_page
     }
 }
 
@@ -285,7 +280,7 @@ fn is_within(key: &[u8], from: Bound<&[u8]>) -> bool {
 struct PlainInOrder<'txn> {
     txn: &'txn RoTxn<'txn>,
     ids: Table,
-    entries: RoRange<'txn, types::Bytes, types::Bytes>,
+    entries: Entries<'txn>,
     /// The rest of the current group of keys, sorted. The keys of a group have the same truncated
     /// encoding.
     ready: VecDeque<KeyAndId<'txn>>,

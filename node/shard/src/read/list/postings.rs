@@ -8,8 +8,7 @@
 //! Invariant: a name is spelled exactly as in the series keys. Where the index does not determine
 //! the spelling, the keys of the list's series are read. The index sorts unescaped values, and the
 //! answer sorts escaped ones, so every jump in the index allows for both orders. A chunk adds a
-//! name or causes a jump only after a checksum or the key of one of its series has confirmed it, so
-//! a flipped bit cannot invent a name.
+//! name or causes a jump only if one of its series exists.
 
 use quorate_protocol::{point::key::escape_tag, select::Listed};
 
@@ -57,7 +56,7 @@ pub(super) fn visit(
             name = None;
         }
         let is_passed_over = name.is_none() && matches!(next, BrowseStep::Chunk);
-        if is_passed_over || !chunk.confirm(at.txn, at.tables)? {
+        if is_passed_over || !chunk.has_series(at.txn, at.tables)? {
             return Ok(BrowseStep::Chunk);
         }
         if let Some(name) = name {
@@ -88,7 +87,6 @@ fn wanted_keys(
     for id in chunk.ids()?.into_iter().filter(is_due) {
         // An interrupted fold may have reserved an id that no series has.
         let Some(key) = series::key_of(at.txn, at.tables, id)? else { continue };
-        series::confirm_by_key(at.txn, at.tables, &key, id)?;
         if scope.wants(&key) && !each(&key) {
             return Ok(true);
         }
