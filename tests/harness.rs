@@ -5,6 +5,7 @@
 
 pub mod archive;
 pub mod bad_disk;
+pub mod bad_sector;
 pub mod cluster;
 pub mod damage;
 pub mod dice;

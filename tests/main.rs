@@ -238,6 +238,7 @@ mod sick_node {
 /// Journals and shard files under crashes and failing disks.
 mod storage {
     mod copy_on_write;
+    mod damaged_pages;
     mod file_writers;
     mod full_disks;
     mod idle_node;
