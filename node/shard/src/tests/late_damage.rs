@@ -159,6 +159,26 @@ fn a_damaged_meta_page_brings_no_older_commit_back() {
 }
 
 #[test]
+fn a_fold_into_an_open_file_does_not_build_on_the_tables_of_an_older_commit() {
+    let dir = scratch();
+    let store = open(Config::default(), dir.path());
+    let mut journal = Journal::default();
+    for version in 1..=2 {
+        journal.append(&store, SHARD, batch(SHARD, version, &[cell(2, version as i64, 0, 1)]));
+        fold(&store, SHARD).unwrap();
+    }
+
+    let file = data(dir.path());
+    let newest = newest_meta_page(&file);
+    overwrite(dir.path(), newest + MAIN_ROOT, &[file[PAGE - newest + MAIN_ROOT]]);
+    let damaged = data(dir.path());
+
+    journal.append(&store, SHARD, batch(SHARD, 3, &[cell(2, 3, 0, 1)]));
+    assert!(fold(&store, SHARD).is_err_and(|error| error.is_damage()));
+    assert!(data(dir.path()) == damaged, "the file has changed");
+}
+
+#[test]
 fn a_damaged_header_of_a_blocks_pages_is_repaired_and_costs_no_value() {
     type Work = fn(&ShardStore, &mut Journal);
     let verify: Work = |store, _| assert_whole(store);
