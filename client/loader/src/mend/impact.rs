@@ -176,6 +176,16 @@ impl QueryImpacts {
             .any(|query| !query.is_idempotent() || is_fed(query))
     }
 
+    /// Returns those of some values in `place` that are results whose window `--to` cuts.
+    pub(super) fn cut_results(&self, job: &Job, place: &Place, points: &PointSet) -> PointSet {
+        let queries = self.0.iter().map(|(defined, _)| &defined.query);
+        let cuts = queries.filter_map(|query| Some((query, job.cut_result_time(query)?)));
+        let cuts: Vec<(&Query, i64)> = cuts.collect();
+        points.filter(&|track, time| {
+            cuts.iter().any(|(query, cut)| time == *cut && may_write(query, place, track))
+        })
+    }
+
     /// Returns the impacts on the queries that may write a track in `place`.
     pub(super) fn of_writers(
         &mut self,

@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use quorate_client::{Bytes, Point, Query};
 use quorate_influxql::annotations::NAME_TAG;
+use quorate_influxql::continuous;
 use quorate_protocol::{
     point::key::{SeriesName, series_key},
     schema::FieldType,
@@ -130,6 +131,17 @@ impl Job {
     /// because it drops the whole field.
     pub(super) fn skips_scaled(&self, choices: Choices) -> bool {
         choices.skip_scaled && !matches!(self.procedure(), RewriteProcedure::Retype(_))
+    }
+
+    /// The time of the query's result whose window `--to` cuts, if the job would change it. That
+    /// result also stands for points after the bound, so it is not selected. A cut by `--from`
+    /// needs no rule, because that result lies before the bound.
+    pub(super) fn cut_result_time(&self, query: &continuous::Query) -> Option<i64> {
+        let is_retype = matches!(self.procedure(), RewriteProcedure::Retype(_));
+        if self.change.is_none() || is_retype || self.times.end == i64::MAX {
+            return None;
+        }
+        Some(query.schedule.window(self.times.end).start).filter(|start| *start < self.times.end)
     }
 
     pub(super) fn scale(&self) -> Option<Scale> {

@@ -1,7 +1,8 @@
 //! Names the results of a continuous query that a command leaves as they are.
 //!
 //! Invariant: a result that may be wrong after the command is named. The command's own selectors
-//! leave a result right, unless `--from` or `--to` cuts its window, or it collides with another.
+//! leave a result right, unless it collides with another. They do not rewrite a result whose window
+//! `--from` or `--to` cuts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -175,16 +176,19 @@ pub struct Conversion {
 
 /// Tests whether the selectors of a job change a result themselves.
 pub(super) struct OwnSelectors {
-    /// The measurements in the query's target in which the job has saved values.
+    /// The measurements in the query's target in which the job has saved values, or has left cut
+    /// results.
     measurements: BTreeSet<String>,
     field: Option<String>,
     tags: Matcher,
     times: Range<i64>,
+    /// See [`Job::cut_result_time`](super::Job::cut_result_time).
+    cut_time: Option<i64>,
 }
 
 impl OwnSelectors {
     pub(super) fn select(&self, track: &SeriesField, time: i64) -> bool {
-        self.times.contains(&time) && self.select_track(track)
+        self.times.contains(&time) && self.cut_time != Some(time) && self.select_track(track)
     }
 
     /// Whether they select this series and field at some time.
@@ -214,13 +218,14 @@ impl Mend<'_> {
         let job = self.job();
         let tags = Matcher::new(&Condition::All(job.tags.clone()));
 
-        let in_target =
-            self.counts().iter().filter(|counts| self.place(&counts.policy) == *query.target());
+        let all = self.counts().iter().chain(&self.state.cut_results);
+        let in_target = all.filter(|counts| self.place(&counts.policy) == *query.target());
         Ok(OwnSelectors {
             measurements: in_target.map(|counts| counts.measurement.clone()).collect(),
             field: job.field.clone(),
             tags: tags.map_err(Error::new)?,
             times: job.times.clone(),
+            cut_time: job.cut_result_time(query),
         })
     }
 
@@ -371,8 +376,9 @@ impl Mend<'_> {
                 continue;
             }
 
-            // A result that was skipped for a collision is not among the saved values.
+            // A result that was skipped for a collision or a cut is not among the saved values.
             let mut selectors = self.own_selectors(&defined.query)?;
+            selectors.cut_time = None;
             let skipped = plan.impact.collisions.keys();
             selectors.measurements.extend(skipped.map(|track| measurement_name(&track.series)));
 

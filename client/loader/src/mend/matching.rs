@@ -141,7 +141,7 @@ impl Mend<'_> {
             let is_affected = !impact.inputs.is_empty() || !impact.collisions.is_empty();
             let may_cut = uses_selectors
                 && self.job().times != (i64::MIN..i64::MAX)
-                && self.writes_results_of(query);
+                && (self.writes_results_of(query) || !self.state.cut_results.is_empty());
             if !(is_affected || may_cut) || backfilled == Some(defined.id) {
                 continue;
             }

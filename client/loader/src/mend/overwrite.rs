@@ -49,6 +49,7 @@ impl Mend<'_> {
 
         // `spared` counts the values that the run has left unchanged on purpose.
         let saved: u64 = self.state.pieces.iter().map(|piece| piece.values).sum();
-        Ok(stored.saturating_sub(saved + self.state.spared))
+        let cut: u64 = self.state.cut_results.iter().map(|counts| counts.values).sum();
+        Ok(stored.saturating_sub(saved + self.state.spared + cut))
     }
 }

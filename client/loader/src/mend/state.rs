@@ -57,6 +57,10 @@ pub(super) struct RewriteState {
     /// The number of values in the selected series and times that a scaling in place leaves
     /// unchanged on purpose.
     pub(super) spared: u64,
+    /// The results in those series and times that are not selected, because `--to` cuts their
+    /// window.
+    #[serde(default)]
+    pub(super) cut_results: Vec<Counts>,
     /// The cluster's time after the last change of the run, and of its undo.
     #[serde(default)]
     pub(super) ended: Option<i64>,
@@ -85,6 +89,7 @@ impl RewriteState {
             undo_from: None,
             unwritten: 0,
             spared: 0,
+            cut_results: Vec::new(),
             ended: None,
             undo_ended: None,
             results: Vec::new(),

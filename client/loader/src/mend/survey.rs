@@ -322,6 +322,7 @@ impl Mend<'_> {
             field: self.field_in(&self.client.map(), policy).map(|field| field.id),
             ..Counts::default()
         };
+        let mut cut_results = counts.clone();
         let tag_keys = self.source(policy).tag_keys(first, &self.job().times).await?;
 
         let step = if self.choices.dry_run { "reading" } else { "saving" };
@@ -347,6 +348,13 @@ impl Mend<'_> {
 
                 policy_survey.held +=
                     policy_survey.unsettled.hold_back(&mut found.selected, &mut found.others);
+
+                let cut =
+                    survey.impacts.cut_results(self.job(), &self.place(policy), &found.selected);
+                cut_results.values += cut.count();
+                found.selected.subtract(&cut);
+                found.others.absorb(cut);
+
                 let suspects =
                     survey.scalings.suspects(self.source(policy), &found.selected).await?;
                 let after = self.plan_piece(policy_survey, &mut found, &suspects, survey)?;
@@ -386,6 +394,9 @@ impl Mend<'_> {
         }
         if counts.values > 0 {
             self.state.counts.push(counts);
+        }
+        if cut_results.values > 0 {
+            self.state.cut_results.push(cut_results);
         }
         Ok(())
     }
