@@ -94,7 +94,13 @@ fn the_loss_of_an_only_copy_makes_snapshots_incomplete_until_it_is_accepted() {
         let second = incomplete(&client, &dir).await;
         assert_eq!((lost(&second), &second.lost[0].database[..]), (vec![old], DATABASE));
         assert_eq!(list(dir.path()).unwrap()[&2], Ok(second));
-        restore(&client, dir.path(), named("carried")).await.unwrap();
+        let unnamed = restore(&client, dir.path(), named("carried")).await;
+        assert!(
+            matches!(unnamed, Err(Error::NewestIncomplete { number: 2, complete: Some(1) })),
+            "{unnamed:?}"
+        );
+        let carried = RestoreOptions { snapshot: Some(2), ..named("carried") };
+        restore(&client, dir.path(), carried).await.unwrap();
         assert!(lines(&client, "carried").await == all);
         client.admin().drop_database("carried").await.unwrap();
 
@@ -106,7 +112,8 @@ fn the_loss_of_an_only_copy_makes_snapshots_incomplete_until_it_is_accepted() {
         let damage = || fs::write(files(new).join("data.mdb"), vec![0xa5; 64 << 10]).unwrap();
         while_stopped(&mut cluster, &client, damage).await;
         assert_eq!(lost(&incomplete(&client, &dir).await), [old, new]);
-        assert_eq!(restore(&client, dir.path(), named("kept")).await.unwrap().values, 20);
+        let kept = RestoreOptions { snapshot: Some(3), ..named("kept") };
+        assert_eq!(restore(&client, dir.path(), kept).await.unwrap().values, 20);
         assert!(!lines(&client, "kept").await.contains("host=a"));
         client.admin().drop_database("kept").await.unwrap();
 

@@ -116,6 +116,14 @@ pub enum Error {
     /// could not be read.
     #[error("snapshot {} is incomplete, because {}", .0.number, why_incomplete(.0))]
     Incomplete(Box<Snapshot>),
+    /// A restore has named no snapshot, and the newest one is incomplete. Nothing was changed.
+    #[error("the newest snapshot, {number}, may lack points, so nothing was restored")]
+    NewestIncomplete {
+        /// The number of that snapshot.
+        number: u64,
+        /// The newest snapshot that is complete, if there is one.
+        complete: Option<u64>,
+    },
     /// This file stands in for a lock, and a running or killed process has created it.
     #[error(
         "the lock file {} shows that a backup or a prune is running (its file system has no file \
@@ -172,6 +180,14 @@ impl Error {
             Self::Foreign(_) | Self::OtherCluster(_) => &["name a new or empty directory"],
             Self::NoBackup(_) => &["name the directory that 'quorate backup' has written"],
             Self::InUse { .. } => &["retry when the other command has finished"],
+            Self::NewestIncomplete { number, complete } => {
+                let mut advice = vec![format!("--snapshot {number} restores it anyway")];
+                if let Some(complete) = complete {
+                    advice.push(format!("--snapshot {complete} is older, but complete"));
+                }
+                advice.push("'quorate backup ls' lists the snapshots".to_owned());
+                return advice;
+            }
             Self::NoSnapshot { .. } => &["'quorate backup ls' lists the snapshots"],
             Self::NoDatabase(_) => &["'quorate db ls' lists databases"],
             Self::Exists(_) => &[

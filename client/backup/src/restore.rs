@@ -44,7 +44,8 @@ const MARK_AFTER: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
     /// The number of the snapshot. By default it is the newest that has [`Self::database`], or else
-    /// the newest of the whole cluster, or else the newest of all.
+    /// the newest of the whole cluster, or else the newest of all. If that one is incomplete, the
+    /// restore fails with [`Error::NewestIncomplete`].
     pub snapshot: Option<u64>,
     /// The only database to restore. By default all databases of the snapshot are restored.
     pub database: Option<String>,

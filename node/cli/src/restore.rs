@@ -41,7 +41,7 @@ pub(crate) struct RestoreArgs {
     #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// The number of the snapshot [default: the newest of the whole cluster, or the newest that has
-    /// --database]
+    /// --database, unless it is incomplete]
     #[arg(long, value_name = "S")]
     snapshot: Option<u64>,
     /// Restore only this database [default: all]
@@ -98,14 +98,7 @@ fn announce(restore: &Restore, args: &RestoreArgs) -> Result<(), Fail> {
         began(snapshot)
     ));
     let is_wanted = |name: &String| args.database.as_ref().is_none_or(|only| only == name);
-    let lost: Vec<_> = snapshot.lost.iter().filter(|loss| is_wanted(&loss.database)).collect();
-    if !lost.is_empty() {
-        warn_of_lost(snapshot.number, lost);
-        tell_with_help(
-            "note: an earlier snapshot may have those points",
-            &["'quorate backup ls' lists the snapshots, and --snapshot chooses one"],
-        );
-    }
+    warn_of_lost(snapshot.number, snapshot.lost.iter().filter(|loss| is_wanted(&loss.database)));
     if restore.omits_grants() {
         tell_with_help(
             "note: tokens and users get no rights in the restored databases, because this cluster \

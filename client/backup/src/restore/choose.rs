@@ -1,6 +1,7 @@
 //! Chooses the snapshot to restore, and reads its indexes.
 //!
-//! Invariant: a restore never silently falls back from a damaged snapshot to an older one.
+//! Invariant: a restore never silently falls back from a damaged snapshot to an older one, and takes
+//! an incomplete one only if it is named.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -63,6 +64,11 @@ pub(super) fn choose(
     };
 
     let snapshot = Snapshot::of(found, &manifest);
+    if number.is_none() && !is_complete(&snapshot, database) {
+        let complete = newest_complete(&directory, &numbers, database);
+        return Err(Error::NewestIncomplete { number: found, complete });
+    }
+
     let SnapshotManifest { mut metadata, shards: entries, .. } = manifest;
     metadata.databases.retain(|candidate| database.is_none_or(|name| candidate.name == name));
 
@@ -96,6 +102,25 @@ pub(super) fn choose(
     let shards =
         shards(&metadata, |_, _, _| true).into_iter().map(read).collect::<Result<_, Error>>()?;
     Ok(RestoreSelection { directory, snapshot, metadata, shards })
+}
+
+/// Whether a snapshot lacks no value of one database, or of any.
+fn is_complete(snapshot: &Snapshot, database: Option<&str>) -> bool {
+    !snapshot.lost.iter().any(|lost| database.is_none_or(|name| lost.database == name))
+}
+
+/// The newest readable snapshot that has all values of one database, or of the whole cluster.
+fn newest_complete(
+    directory: &BackupDirectory,
+    numbers: &[u64],
+    database: Option<&str>,
+) -> Option<u64> {
+    numbers.iter().rev().copied().find(|number| {
+        let Ok(manifest) = directory.manifest(*number) else { return false };
+        let snapshot = Snapshot::of(*number, &manifest);
+        let has = |name: &str| snapshot.databases.iter().any(|own| own == name);
+        database.map_or(snapshot.is_whole_cluster, has) && is_complete(&snapshot, database)
+    })
 }
 
 /// See [`RestoreOptions::snapshot`](super::RestoreOptions::snapshot).
