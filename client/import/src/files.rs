@@ -37,6 +37,7 @@ const COSTLY_SETS: usize = 4;
 #[derive(Debug)]
 pub struct InfluxFiles {
     source: Source,
+    merges_runs: bool,
 }
 
 impl InfluxFiles {
@@ -100,7 +101,14 @@ impl InfluxFiles {
     #[doc(hidden)]
     #[must_use]
     pub const fn from_source(source: Source) -> Self {
-        Self { source }
+        Self { source, merges_runs: false }
+    }
+
+    /// Reads all runs of a backup even if a later one takes the place of an earlier one. Points
+    /// that were deleted between them can return, so the import refuses such a backup by default.
+    #[must_use]
+    pub fn merging_runs(self, merges_runs: bool) -> Self {
+        Self { merges_runs, ..self }
     }
 
     /// A hash of the names and sizes of the files.
@@ -146,7 +154,7 @@ impl SourceFiles {
         files: InfluxFiles,
         options: &ImportOptions,
     ) -> Result<Arc<Self>, Error> {
-        let mut source = files.source;
+        let InfluxFiles { mut source, merges_runs } = files;
         let scratch = match options.state.as_deref().and_then(Path::parent) {
             Some(directory) if directory.as_os_str().is_empty() => PathBuf::from("."),
             Some(directory) => directory.to_owned(),
@@ -176,6 +184,9 @@ impl SourceFiles {
                 options.emit(Event::Advanced(bytes));
             };
             source.examine_unknown(&|name| options.selects(name), &mut advance, &scratch, &stop)?;
+            if !merges_runs {
+                source.check_runs(&|name| options.selects(name))?;
+            }
             Ok(Arc::new(Self { source, scratch, slots: Mutex::default() }))
         };
         spawn_blocking(examine).await?

@@ -139,6 +139,15 @@ pub enum Error {
         /// The metadata of another server.
         second: PathBuf,
     },
+    /// A later run of a backup takes the place of an earlier one, as two full runs do.
+    #[error(
+        "the backup has several runs with the same shard, so points that were deleted between \
+         them could return"
+    )]
+    ReplacingRuns {
+        /// How to read only the newest run.
+        way_out: String,
+    },
 }
 
 impl Error {
@@ -186,6 +195,11 @@ impl Error {
             Self::SwappedDirectories { .. } => &["swap the paths of the data and wal directories"],
             Self::Metadata { .. } => &["use another copy of that file", RECOVER_SHARDS_ADVICE],
             Self::NoMetadata { .. } => &["copy or name that file too", RECOVER_SHARDS_ADVICE],
+            Self::ReplacingRuns { way_out } => {
+                let merge = "if the later runs were made with -since, -start or -end, read all \
+                    of them with --merge-runs";
+                return vec![way_out.clone(), merge.to_owned()];
+            }
             Self::MixedBackups { .. } => &["move each backup into a directory of its own"],
         };
         advice.iter().copied().map(str::to_owned).collect()

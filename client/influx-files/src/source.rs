@@ -24,7 +24,8 @@ use std::{
 pub use self::listing::UnknownShards;
 use self::listing::{INTERNAL_DATABASE, LiveShard, SourceListing, UnknownShard};
 use crate::{
-    Error, Meta, PolicyName, Remark, ShardSet, Unread, running, set::SourceShard, store::ListedFile,
+    Error, Meta, PolicyName, Remark, ShardSet, Unread, archive::has_replacing_run, running,
+    set::SourceShard, store::ListedFile,
 };
 
 /// The three directories of an InfluxDB, which can be configured apart.
@@ -115,6 +116,7 @@ pub struct Source {
     /// The unknown shards that are not examined yet.
     unexamined: Vec<UnknownShard>,
     unread: Vec<Unread>,
+    way_to_one_run: Option<String>,
 }
 
 impl Source {
@@ -195,9 +197,27 @@ impl Source {
             unknown,
             unexamined: listing.unknown,
             unread: listing.unread,
+            way_to_one_run: listing.way_to_one_run,
         };
         source.add_shards(live);
         Ok(source)
+    }
+
+    /// Checks that the runs of a backup add to each other, in the databases that `is_wanted`
+    /// accepts. This must follow [`Self::examine_unknown`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::ReplacingRuns`] if a later run takes the place of an earlier one.
+    pub fn check_runs(&self, is_wanted: &dyn Fn(&str) -> bool) -> Result<(), Error> {
+        let Some(way_out) = &self.way_to_one_run else { return Ok(()) };
+
+        let wanted = self.sets.iter().filter(|(database, _)| is_wanted(database));
+        let sets = wanted.flat_map(|(_, policies)| policies.values().flatten());
+        if sets.flat_map(ShardSet::shards).any(|shard| has_replacing_run(&shard.files.archives)) {
+            return Err(Error::ReplacingRuns { way_out: way_out.clone() });
+        }
+        Ok(())
     }
 
     fn add_shards(&mut self, shards: BTreeMap<PolicyName, Vec<SourceShard>>) {

@@ -54,7 +54,7 @@ From the window of InfluxDB's last point on, Quorate computes the results of con
 
 Run the same command again to continue after an interruption, or to catch up. The import copies only the
 time ranges that have changed, and deletes nothing. A running InfluxDB counts and sums each series by the
-hour, so an overwritten string or boolean, or a point that has moved within its hour, needs --again.
+hour, so edits of numbers that leave both as they were need --again. Strings and booleans are always read.
 
 At the end the import compares the counts of each series and field. The exit code is 1 if Quorate lacks
 a value, if a continuous query fails in that window, if a file or shard is left out, missing, damaged or

@@ -116,6 +116,17 @@ def queries_and_users_come_along(server: Influxd) -> None:
     wait_for_results(b"0.5", b"1.5", b"3", b"4")
 
 
+def overwritten_strings_and_booleans_are_found(server: Influxd) -> None:
+    """Neither changes a count or a sum."""
+    server.run("CREATE DATABASE jobs")
+    for state, is_ok in [(b"running", b"false"), (b"done", b"false"), (b"done", b"true")]:
+        lines = b'job,id=7 n=1,ok=%s,state="%s" -1\njob,id=8 n=2 -1' % (is_ok, state)
+        server.write("jobs", lines)
+        imported(server.url, "jobs")
+        assert_has("jobs", lines)
+    assert imported(server.url, "jobs")["copied"] == 0
+
+
 def what_was_written_into_quorate_wins(server: Influxd) -> None:
     """Also with `--again`, and with more series than one request names. A deletion is the way back."""
     many = [b"many,host=%0100d,dc=x a=1,b=1 1" % n for n in range(700)]
@@ -463,6 +474,7 @@ def main() -> None:
         problems_come_first_and_have_a_way_out(server)
         queries_and_users_come_along(server)
         what_was_written_into_quorate_wins(server)
+        overwritten_strings_and_booleans_are_found(server)
         an_old_switch_is_computed_through_a_chain(server)
         a_query_without_points_in_influxdb_goes_on(server)
         deletions_at_the_switch_have_a_way_out(server)

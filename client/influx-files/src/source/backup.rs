@@ -138,6 +138,7 @@ impl BackupRuns {
                 "{} has several runs of a backup, and all are read, so points that were deleted between them may return; {way_out}",
                 directory.display()
             ));
+            self.listing.way_to_one_run = Some(way_out.to_owned());
         }
 
         Ok(self.listing)

@@ -126,7 +126,10 @@ pub(super) fn list(
         runs.listing.unread.push(Unread::new(Reason::OtherRun, text));
     }
 
-    runs.finish(directory, "to read only one run, give the path of its manifest")
+    // The name of a manifest begins with the time of its run.
+    let newest = all.iter().max().map_or(directory, |path| *path).display();
+    let way_out = format!("to read only one run, give the path of its manifest, such as {newest}");
+    runs.finish(directory, &way_out)
 }
 
 /// Classifies a file that no manifest names.

@@ -105,6 +105,33 @@ fn read_runs(runs: &[Vec<u8>]) -> Reading {
 }
 
 #[test]
+fn a_run_that_repeats_or_has_compacted_the_files_of_an_earlier_one_is_refused() {
+    let [full, since] = two_runs();
+    let compacted = tar(&[("000000001-000000002.tsm", values(1..5))]);
+    let other_range = tar(&[(FIRST_TSM, values(5..90))]);
+    for (runs, is_refused) in [
+        (vec![&full, &full], true),
+        (vec![&full, &since, &compacted], true),
+        (vec![&compacted, &since, &tar(&[])], false),
+        (vec![&full, &other_range], false),
+    ] {
+        let backup = TempDir::new().unwrap();
+        for (number, archive) in runs.iter().enumerate() {
+            put_portable_run(backup.path(), &number.to_string(), 1, archive);
+        }
+
+        let source = Source::open(backup.path()).unwrap();
+        source.check_runs(&|database| database != "db").unwrap();
+        let advice = source.check_runs(&|_| true).err().map(|error| error.advice().concat());
+        assert_eq!(advice.is_some(), is_refused);
+
+        let newest = format!("{}.manifest", runs.len() - 1);
+        assert!(advice.is_none_or(|advice| advice.contains(&newest)));
+        Source::open(&backup.path().join(newest)).unwrap().check_runs(&|_| true).unwrap();
+    }
+}
+
+#[test]
 fn each_run_may_have_another_part_of_one_file() {
     let reading = read_runs(&[
         tar(&[(FIRST_TSM, values(0..4)), (SECOND_TSM, tsm(&one_key(integers([3], 2)), 10))]),

@@ -34,6 +34,10 @@ pub(super) struct SourceArgs {
     /// directory engine of InfluxDB 2; dropped data can return
     #[arg(long)]
     pub(super) recover_shards: bool,
+    /// Read all runs of a backup, even if a later one replaces an earlier one; points that were
+    /// deleted between them can return
+    #[arg(long)]
+    merge_runs: bool,
     /// The user of InfluxDB; INFLUX_PASSWORD has the password, or INFLUX_PASSWORD_FILE names its
     /// file
     #[arg(long, env = "INFLUX_USERNAME", value_name = "NAME")]
@@ -93,7 +97,9 @@ impl SourceArgs {
         } else {
             InfluxFiles::open(root)
         };
-        Ok(InfluxImportSource::Files(Box::new(files.map_err(explain)?)))
+        Ok(InfluxImportSource::Files(Box::new(
+            files.map_err(explain)?.merging_runs(self.merge_runs),
+        )))
     }
 }
 
