@@ -123,6 +123,24 @@ async fn json(cluster: &Processes, words: &str) -> Value {
 
 #[test]
 #[ignore = "slow"]
+fn a_tag_is_no_mistake_once_its_series_have_several_points() {
+    real(async {
+        let cluster = Processes::start_with(BINARY, 1, "[shard]\nfold_bytes = 1\n").await;
+        let client = cluster.client().await;
+        client.create_database("m").await.unwrap();
+        for (week, is_advised) in [(0, true), (1, false)] {
+            write(&client, "meter", "charger", 0..12_000, week).await;
+            wait_until("a fold", async || json(&cluster, "usage m").await["fresh_bytes"] == 0)
+                .await;
+            let shown = run(&cluster, "usage m").await;
+            assert_eq!(shown.contains("quorate delete"), is_advised, "{shown}");
+        }
+        client.close().await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn accidental_series_are_found_and_removed_and_sizes_agree_with_the_disk() {
     real(async {
         let cluster = Processes::start_with(BINARY, 1, "[shard]\nfold_bytes = 1\n").await;

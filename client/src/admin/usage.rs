@@ -17,7 +17,7 @@ use quorate_protocol::{
     code::Code,
     cold::ColdSort,
     id::{MetaIndex, NodeId, ShardId},
-    map::Shard,
+    map::{Database, Shard},
     message::{Measure, Measured, Measures},
     usage::{Distinct, Footprint, MeasurementFootprint, TagFootprint},
 };
@@ -81,6 +81,8 @@ pub struct MeasurementUsage {
     pub series: Figure,
     /// The number of stored values, including overwritten ones that still take space.
     pub values: Figure,
+    /// The number of its fields.
+    pub fields: usize,
     /// The measurement's bytes in the files of one copy, including the index.
     pub bytes: u64,
     /// The tag keys, each with its number of distinct values. The key with the most values is
@@ -164,7 +166,8 @@ impl Admin<'_> {
         }
 
         let (disk_bytes, uncounted_nodes) = self.on_disk(&shards, &report);
-        let mut measurements: Vec<_> = footprint.measurements.into_iter().map(usage_of).collect();
+        let measured = footprint.measurements.into_iter();
+        let mut measurements: Vec<_> = measured.map(|own| usage_of(own, found)).collect();
         measurements.cold_sort_by_key(|measurement| Reverse(measurement.bytes));
         Ok(DatabaseUsage {
             database: database.to_owned(),
@@ -291,12 +294,13 @@ fn remove_measured(
     Ok(footprint)
 }
 
-fn usage_of(measurement: MeasurementFootprint) -> MeasurementUsage {
+fn usage_of(measurement: MeasurementFootprint, database: &Database) -> MeasurementUsage {
     let figure = |set: &Distinct| Figure { value: set.count(), is_estimate: set.is_estimate() };
     let tag = |tag: TagFootprint| (tag.key, figure(&tag.values));
     let mut tags: Vec<(Bytes, Figure)> = measurement.tags.into_iter().map(tag).collect();
     tags.cold_sort_by_key(|(_, values)| Reverse(values.value));
     MeasurementUsage {
+        fields: database.measurement(&measurement.name).map_or(0, |known| known.fields.len()),
         name: measurement.name,
         series: figure(&measurement.series),
         values: Figure { value: measurement.values, is_estimate: !measurement.are_values_exact },

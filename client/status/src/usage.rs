@@ -31,8 +31,8 @@ pub fn figure(Figure { value, is_estimate }: Figure) -> String {
     format!("{}{}", if is_estimate { "~" } else { "" }, grouped(value))
 }
 
-/// Points out the tags that make very many series. Nothing is said while deleted series may still
-/// be counted.
+/// Points out the tags that make a new series for each point. Nothing is said while deleted series
+/// may still be counted.
 pub fn advice(usage: &DatabaseUsage) -> Vec<Advice> {
     if usage.unpurged_shards > 0 {
         return Vec::new();
@@ -47,6 +47,15 @@ fn advise(database: &str, measurement: &MeasurementUsage) -> Option<Advice> {
     if values.value < MANY_VALUES.max(measurement.series.value / 2) {
         return None;
     }
+
+    // The id of a device makes many series too, but each of those gets one point after another.
+    // The margin is for estimates.
+    let values_of_single_points =
+        measurement.series.value.saturating_mul(measurement.fields as u64);
+    if measurement.values.value > values_of_single_points.saturating_mul(3) / 2 {
+        return None;
+    }
+
     let key = String::from_utf8_lossy(tag);
     let name = String::from_utf8_lossy(&measurement.name);
     let text = format!(
