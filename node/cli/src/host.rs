@@ -28,7 +28,7 @@ mod own_node;
 pub(crate) mod pods;
 mod reach;
 pub(crate) mod reset;
-mod running;
+pub(crate) mod running;
 mod script;
 mod service;
 pub(crate) mod take_over;

@@ -211,6 +211,7 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
         out.line(print::print(&settings, args.serving.all)?.trim_end())?;
         return out.flush();
     }
+    let _pid_file = crate::host::running::PidFile::claim(args.serving.config.as_deref());
     let advice = sandbox::advice(&settings, args.certs.as_deref());
     serve(&args, settings, hangups).await.map_err(|fail| sandbox::explain(fail, advice))
 }

@@ -6,6 +6,7 @@ Invariant: a refused command leaves every file as it was.
 import shutil
 import signal
 import unittest
+from contextlib import suppress
 from pathlib import Path
 
 from hosts import Host, end, main, wait_until
@@ -21,7 +22,9 @@ def files(directory: Path) -> list[str]:
 
 def stop(host: Host) -> None:
     """Stops the node, if it still runs, and waits for its end."""
-    end([int((host.dir / "node.pid").read_text())], signal.SIGTERM)
+    with suppress(FileNotFoundError):
+        end([int((host.dir / "node.pid").read_text())], signal.SIGTERM)
+    assert not (host.dir / "node.pid").exists()
 
 
 class Afresh(unittest.TestCase):
@@ -60,7 +63,7 @@ class Afresh(unittest.TestCase):
             stop(host)
         self.assertIn("hints for other nodes", "".join(host.attempt("quorate reset --yes").stderr for host in [n1, n2]))
         for host in [n1, n2, n3]:
-            (host.dir / "node.pid").write_text(str(host.start(["quorate/run"]).pid))
+            host.start(["quorate/run"])
         n1.run("quorate status --wait healthy --members 3; quorate status --wait drained; quorate node-ctl leave n3 --yes")
         wait_until("the departure", lambda: '"left": true' in (n3.dir / "data/identity.json").read_text())
         stop(n3)

@@ -1,4 +1,5 @@
-//! Finds the nodes that run on this machine, by the `node.toml` in their command lines.
+//! Finds the nodes that run on this machine, by the `node.toml` in their command lines, and keeps
+//! the file `node.pid` of a host without systemd.
 //!
 //! Invariant: looking takes no lock and no port, so it never disturbs a node that is starting.
 
@@ -7,6 +8,7 @@ use std::{
     fs, io,
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
+    process,
 };
 
 use quorate_certs::files::CA_CERT;
@@ -80,6 +82,46 @@ impl NodeProcessPaths {
             && has_identity(&host.data())
             && !is_same(&other.data(), &host.data())
     }
+}
+
+/// The file `node.pid` while it names this process. The printed command to stop a node reads it.
+pub(crate) struct PidFile(PathBuf);
+
+impl PidFile {
+    /// Writes the file beside the node's settings, if the script `run` is there too. A second start
+    /// is bound to fail, so it leaves the file to the running node.
+    pub(crate) fn claim(config: Option<&Path>) -> Option<Self> {
+        let host = HostDirectory::of_config(config)?;
+        if !host.is_set_up() || host.script().is_empty() {
+            return None;
+        }
+
+        let path = host.dir.join("node.pid");
+        let other = read_pid(&path).filter(|pid| *pid != process::id());
+        let other = other.and_then(|pid| NodeProcessPaths::of(format!("/proc/{pid}").into()));
+        if other.is_some_and(|node| node.is_of(&host)) {
+            return None;
+        }
+
+        // A node must start on a full disk. No file is better then than one with an old id.
+        if super::write(&path, &format!("{}\n", process::id())).is_err() {
+            let _ = fs::remove_file(&path);
+        }
+        Some(Self(path))
+    }
+}
+
+impl Drop for PidFile {
+    /// Another program may get this id, as after a reboot.
+    fn drop(&mut self) {
+        if read_pid(&self.0) == Some(process::id()) {
+            let _ = fs::remove_file(&self.0);
+        }
+    }
+}
+
+fn read_pid(path: &Path) -> Option<u32> {
+    fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
 impl HostDirectory {
