@@ -5,6 +5,8 @@ Invariant: the lines that the container prints are added as they stand.
 
 import re
 import subprocess
+import tempfile
+import time
 import unittest
 
 from container import CMD, ENTRYPOINT, HAS_USERS, HEALTH, OPEN, as_user, mount_program, stop, wait_healthy
@@ -65,6 +67,31 @@ class Configuration(unittest.TestCase):
     def assert_secure(self, status: int = 200) -> None:
         self.assertEqual([self.status(SECURE_URL), self.status(PLAIN_URL)], [status, 0])
         self.assertEqual(re.findall(r"\S+:[89]08\d", self.host.run("ss -Hltun")), ["*:8089", "127.0.0.1:9086"])
+
+    def test_nothing_expires_while_the_retention_is_paused(self) -> None:
+        host, quick = self.host, OPEN | {"QUORATE__RETENTION_CHECK_S": "1", "QUORATE__RETENTION_GRACE_S": "0"}
+        self.file.write_text("")
+        self.serve(**quick)
+        host.run("quorate db create d; echo 'm v=1 1' | quorate write d")
+
+        # A file that cannot be parsed keeps the pause of the last start.
+        for text in ["[retention]\nenabled = false\n", "[retention"]:
+            self.file.write_text(text)
+            self.serve(**quick)
+            host.run("quorate rp alter d autogen --retention 1d")
+            time.sleep(3)
+            self.assertEqual(host.run("quorate export d"), "m v=1 1\n")
+
+        self.file.write_text("")
+        self.serve(**quick)
+        wait_until("the expiry", lambda: host.attempt("quorate export d; echo end").stdout == "end\n")
+
+    def test_a_first_start_refuses_to_lose_its_data_beside_kept_directories(self) -> None:
+        # The host's home is in memory, and the mount ends with the command.
+        kept = self.enterContext(tempfile.TemporaryDirectory(dir="/var/tmp"))
+        self.file.write_text("")
+        self.host.refuses(f"mkdir wal; mount --bind {kept} wal; timeout 90 " + " ".join(START), "would be lost", **OPEN)
+        self.assertFalse((self.host.dir / "data").exists())
 
     def test_the_file_is_followed_also_while_it_cannot_be_read(self) -> None:
         host = self.host

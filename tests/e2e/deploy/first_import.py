@@ -308,10 +308,10 @@ class FirstImport(unittest.TestCase):
 
         process = self.serve(**paused, QUORATE_ACCEPT_CONFIG_DIFFERENCES="true")
         self.assertRegex(host.log(), r"Keep them.*left out so far: 3\)")
-        self.assertIn("INFLUXDB_RETENTION_ENABLED", notices(host)["influxdb_config"])
+        self.assertIn("INFLUXDB_RETENTION_ENABLED is false, so this node keeps points", host.log())
         stop(process)
         process = self.serve(**paused)
-        self.assertRegex(notices(host)["influxdb_config"], "CONTINUOUS_QUERIES_ENABLED.*RETENTION_ENABLED")
+        self.assertIn("CONTINUOUS_QUERIES_ENABLED", notices(host)["influxdb_config"])
         stop(process)
 
         host.run("rm -r volume/quorate")

@@ -85,7 +85,8 @@ With _FILE after its name, a variable names a file with the value. A missing pas
 InfluxDB's configuration is in its variables, and in /etc/influxdb/influxdb.conf or the file of -config or
 INFLUXDB_CONFIG_PATH. The container follows its directories, HTTP address, HTTPS, authentication and
 listeners. Other settings on who can connect, such as OpenTSDB or a Unix socket, stop a first start.
-So does a retention or a continuous query that InfluxDB has paused.
+So does the import of a retention or a continuous query that InfluxDB has paused. While the retention
+is paused, nothing expires.
   QUORATE_ACCEPT_CONFIG_DIFFERENCES=true   start without following those
   QUORATE_ADOPT_INFLUXDB_CONFIG=true       follow the configuration on a volume
                                            that has served under 0.1.9 or earlier
@@ -193,6 +194,10 @@ pub(crate) async fn run(args: ContainerArgs, env: Env) -> Result<(), Fail> {
         variables.service.begin(&host)?;
         import.close();
         InfluxReaderHandle::withhold_from(&mut next);
+        if let Some(seconds) = variables.service.paused.retention_grace_s {
+            // This replaces the user's variable, which would win over the node's file.
+            next.env("QUORATE__RETENTION_GRACE_S", seconds.to_string());
+        }
         next.arg("node")
             .arg("--config")
             .arg(host.config())
@@ -211,10 +216,9 @@ async fn prepare(
     env: &Env,
 ) -> Result<HostRecord, Fail> {
     import.decide(args, variables, env).await?;
-    volume::warn_of_mounts(&host.dir);
     volume::check(host)?;
     volume::check_disk(host)?;
-    variables.service.check()?;
+    variables.service.check(host)?;
 
     if let (Some(dir), None) = (&args.invitations, &args.advertise) {
         return pod::prepare(args, dir, host, variables, import, env).await;
@@ -337,7 +341,12 @@ async fn start_first(
     certify: impl FnOnce() -> Result<(), Fail>,
     env: &Env,
 ) -> Result<HostRecord, Fail> {
-    let NodeFileSettings { node, hosted, memory } = load(Some(&host.config()), Machine::read())?;
+    let NodeFileSettings { mut node, hosted, memory } =
+        load(Some(&host.config()), Machine::read())?;
+    if let Some(seconds) = variables.service.paused.retention_grace_s {
+        node.retention_grace_s = seconds;
+    }
+
     let is_open = hosted.gateway_settings.open;
     if record.is_finished && (is_open || record.is_closed) {
         variables.note_that_they_are_unused("the first start is over");

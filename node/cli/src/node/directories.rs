@@ -113,15 +113,15 @@ impl<'m> MountEntry<'m> {
         mounts.lines().filter_map(mount).max_by_key(|(length, _)| *length).map(|(_, mount)| mount)
     }
 
-    /// Whether the files on this mount outlive a container. Those of its own layer and of an
-    /// anonymous volume do not.
+    /// Whether the files on this mount outlive a container. Those of its own layer, of an
+    /// anonymous volume and in memory do not.
     pub(crate) fn is_kept(&self) -> bool {
         let volume = self.root.strip_suffix("/_data").and_then(|path| path.rsplit('/').next());
         let is_anonymous = volume.is_some_and(|name| {
             name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
         });
         let is_layer = self.kind == "overlay" && self.root == "/";
-        !is_anonymous && !is_layer
+        !is_anonymous && !is_layer && !matches!(self.kind, "tmpfs" | "ramfs")
     }
 }
 

@@ -87,12 +87,17 @@ impl SettingsLayer {
 
     /// The part that decides how the container serves. It has no secret.
     pub(super) fn followed(&self) -> Self {
-        self.filtered(|name| keys::class(name) == ConfigKeyClass::Followed || name == HTTP_SWITCH)
+        let others = [HTTP_SWITCH, keys::RETENTION_SWITCH, keys::RETENTION_INTERVAL];
+        self.filtered(|name| {
+            keys::class(name) == ConfigKeyClass::Followed || others.contains(&name)
+        })
     }
 
-    /// Whether it changes the gateway.
+    /// Whether it changes the gateway, or pauses the retention.
     pub(super) fn has_effect(&self) -> bool {
-        let part = self.followed().filtered(|name| !name.ends_with("_DIR"));
+        let part = self
+            .followed()
+            .filtered(|name| !name.ends_with("_DIR") && name != keys::RETENTION_INTERVAL);
         part.settings.iter().any(|(name, setting)| counts_as_set(name, setting))
     }
 

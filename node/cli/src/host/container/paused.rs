@@ -1,5 +1,6 @@
 //! InfluxDB's switches that pause its retention and its continuous queries, and the intervals that
-//! can do the same. Quorate has none of them, so it would delete or write what InfluxDB did not.
+//! can do the same. The node follows a paused retention. But an import leaves expired points out,
+//! and continuous queries always run.
 //!
 //! Invariant: no message asks for the variable that accepts differences among its lines to paste,
 //! because that would cut the history.
@@ -20,6 +21,8 @@ use super::{
 
 /// Work that InfluxDB does less often than this counts as paused.
 const LONGEST_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// The span of all timestamps.
+const FOREVER: Duration = Duration::from_nanos(u64::MAX);
 
 /// The statements that leave the switches nothing to pause in the databases of an import.
 #[derive(Clone, Default, Deserialize, Serialize)]
@@ -49,14 +52,16 @@ impl PausedWork {
 #[derive(Clone)]
 pub(super) struct PausedServices {
     pub(super) retention: Option<String>,
+    /// For how long that pause keeps points beyond their retention, in seconds.
+    pub(super) retention_grace_s: Option<u64>,
     pub(super) queries: Option<String>,
 }
 
 impl PausedServices {
     pub(super) fn read(config: &mut InfluxConfiguration) -> Self {
-        let retention = pause(config, RETENTION_SWITCH, RETENTION_INTERVAL);
-        let queries = pause(config, QUERIES_SWITCH, QUERIES_INTERVAL);
-        Self { retention, queries }
+        let (retention, length) = pause(config, RETENTION_SWITCH, RETENTION_INTERVAL).unzip();
+        let (queries, _) = pause(config, QUERIES_SWITCH, QUERIES_INTERVAL).unzip();
+        Self { retention, retention_grace_s: length.map(|length| length.as_secs()), queries }
     }
 
     /// Says what an import would begin to delete or write, with the remedy.
@@ -81,20 +86,23 @@ impl PausedServices {
     }
 }
 
-/// Names the setting that pauses a service, and counts it as used.
-fn pause(config: &mut InfluxConfiguration, switch: &str, interval: &str) -> Option<String> {
-    let is_long =
-        |text: &str| humantime::parse_duration(text).is_ok_and(|every| every > LONGEST_INTERVAL);
-    let (label, value) = match config.changed(switch) {
-        Some(setting) => (setting.label, "false".to_owned()),
+/// Names the setting that pauses a service, with the length of the pause, and counts it as used.
+fn pause(
+    config: &mut InfluxConfiguration,
+    switch: &str,
+    interval: &str,
+) -> Option<(String, Duration)> {
+    let (label, value, length) = match config.changed(switch) {
+        Some(setting) => (setting.label, "false".to_owned(), FOREVER),
         None => {
-            let setting = config.changed(interval).filter(|setting| is_long(&setting.value))?;
-            (setting.label, setting.value)
+            let setting = config.changed(interval)?;
+            let every = humantime::parse_duration(&setting.value).ok();
+            (setting.label, setting.value, every.filter(|every| *every > LONGEST_INTERVAL)?)
         }
     };
 
     config.dismiss(&label);
-    Some(format!("{label} is {value}"))
+    Some((format!("{label} is {value}"), length))
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ pub(super) struct ServicePlan {
     pub(super) paused: PausedServices,
     /// Whether the user accepts the keys that Quorate does not follow.
     pub(super) accepts_differences: bool,
-    /// The sentences of the notice, except those on authentication and retention.
+    /// The sentences of the notice, except that on authentication.
     remarks: Vec<String>,
     /// Whether the user wants a volume to go on as under 0.1.9, without a notice.
     is_silenced: bool,
@@ -207,14 +207,21 @@ impl ServicePlan {
         }
     }
 
-    /// Fails if the configuration keeps this start from serving.
-    pub(super) fn check(&self) -> Result<(), Fail> {
-        if self.findings.obstacles.is_empty() {
+    /// Fails if the configuration keeps this start from serving, or if a first start would store
+    /// its data where it is lost.
+    pub(super) fn check(&self, host: &HostDirectory) -> Result<(), Fail> {
+        let mut findings = self.findings.clone();
+        if host.has_run() {
+            volume::warn_of_mounts(&host.dir);
+        } else {
+            findings.check_mounts(host, &self.directories);
+        }
+        if findings.obstacles.is_empty() {
             return Ok(());
         }
 
         let head = "this container cannot serve as InfluxDB's configuration says";
-        Err(Fail::failed(self.findings.message(head, "Nothing was changed.")))
+        Err(Fail::failed(findings.message(head, "Nothing was changed.")))
     }
 
     /// The comment and the settings for the node's file, except for the addresses.
@@ -245,10 +252,8 @@ impl ServicePlan {
             remarks.extend_from_slice(&self.remarks);
         }
         if let Some(pause) = &self.paused.retention {
-            remarks.push(format!(
-                "{pause}, but Quorate deletes the points that are past their retention. \
-                 Give each policy the retention that you want with ALTER RETENTION POLICY, and \
-                 remove that setting"
+            tell(&format!(
+                "note: {pause}, so this node keeps points beyond their retention. In a cluster, every node needs that setting"
             ));
         }
 

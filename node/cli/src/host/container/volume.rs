@@ -179,7 +179,8 @@ pub(super) fn obstacle(host: &HostDirectory) -> Option<VolumeObstacle> {
     Some(VolumeObstacle { what, advice })
 }
 
-/// Warns of mounts that would keep InfluxDB's data but do not keep Quorate's.
+/// Warns of mounts that would keep InfluxDB's data but do not keep Quorate's. A node that has data
+/// must start anyway, so that the data can be saved.
 pub(super) fn warn_of_mounts(dir: &Path) {
     let volume = dir.parent().unwrap_or(dir);
     let mounts = directories::mounts();

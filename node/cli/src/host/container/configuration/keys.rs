@@ -28,7 +28,7 @@ pub(in crate::host::container) enum ConfigKeyClass {
     /// The key decides who can connect, or where points come from. The text says what Quorate does
     /// instead.
     Unsupported(UnsupportedWhen, &'static str),
-    /// The key pauses work that changes the data, and that Quorate always does.
+    /// The key pauses work that changes the data.
     Pause,
     /// The key has no effect.
     Tuning,

@@ -7,6 +7,7 @@
 use std::{fs, path::Path};
 
 use bytesize::ByteSize;
+use quorate_influx_files::Directories;
 use rustix::{fs::statvfs, process::geteuid};
 
 use super::{
@@ -125,9 +126,14 @@ impl StartupObstacles {
         }
     }
 
-    /// Refuses to copy a history that outlives the container into a directory that does not.
-    fn check_mounts(&mut self, host: &HostDirectory, directories: &InfluxDirectories) {
-        if volume::is_kept(&host.dir) || !volume::is_kept(&directories.paths.data) {
+    /// Refuses a directory that does not outlive the container, if one of InfluxDB's does.
+    pub(in crate::host::container) fn check_mounts(
+        &mut self,
+        host: &HostDirectory,
+        directories: &InfluxDirectories,
+    ) {
+        let Directories { meta, data, wal } = &directories.paths;
+        if volume::is_kept(&host.dir) || ![meta, data, wal].iter().any(|dir| volume::is_kept(dir)) {
             return;
         }
 
