@@ -62,9 +62,19 @@ fn unpack(archive: &Path) -> TempDir {
     root
 }
 
-/// Compares the output of `quorate export` with a file of the archive.
+/// Compares the output of `quorate export` with a file of the archive. `words` begin with the
+/// database, and mean its default policy unless they name one.
 async fn check_export(cluster: &Processes, words: &[&str], expected: &str) {
-    let ended = cluster.quorate(&[&["export"], words].concat()).await;
+    let client = cluster.client().await;
+    let map = client.current_map(client.options().timeout).await.unwrap();
+    client.close().await;
+
+    let mut arguments = [&["export"], words].concat();
+    if !words.contains(&"--rp") {
+        let default = map.database_named(words[0]).unwrap().policy_named(None).unwrap();
+        arguments.extend(["--rp", default.name.as_str()]);
+    }
+    let ended = cluster.quorate(&arguments).await;
     assert_eq!(ended.code, Some(0), "{words:?}: {}", ended.stderr);
     let expected = std::fs::read_to_string(cluster.root().join(expected)).unwrap();
     assert!(!expected.is_empty() && ended.stdout == expected, "{words:?} differs");

@@ -68,11 +68,43 @@ fn commands_say_what_they_delete_and_ask_only_on_a_terminal() {
         let (is_done, said) = terminal(&cluster, "rp alter m autogen --retention 250y", "no").await;
         let is_note = |line: &str| line.contains("may outlive") || line.contains("help: ");
         assert!(is_done && said.lines().all(is_note), "{said}");
-        let (out, said) = script(&cluster, "rp alter m autogen --retention 6m").await;
+        let (out, said) = script(&cluster, "rp alter m autogen --retention 6m --yes").await;
         assert_eq!(out, "policy 'autogen' of 'm' is altered\n");
         assert!(said.contains(amount) && said.contains("not months"), "{said}");
         let (is_done, said) = terminal(&cluster, "db drop m --yes", "no").await;
         assert!(is_done && said.contains("dropping database 'm' deletes"), "{said}");
+    });
+}
+
+#[test]
+fn a_retention_that_may_mean_months_needs_a_confirmation() {
+    real(async {
+        let cluster = with_old_point().await;
+        let alter = "ALTER RETENTION POLICY autogen ON m DURATION 12m";
+        let before = script(&cluster, "rp ls m").await.0;
+        for arguments in [
+            &["rp", "alter", "m", "autogen", "--retention", "12m"][..],
+            &["rp", "create", "m", "year", "--retention", "12m"],
+            &["db", "create", "year", "--retention", "12m"],
+            &["ql", alter],
+            &["ql", "CREATE DATABASE year WITH DURATION 12m"],
+        ] {
+            let ended = cluster.quorate(arguments).await;
+            assert!(ended.code == Some(1) && ended.stderr.contains("720s"), "{ended:?}");
+        }
+        assert_eq!(script(&cluster, "rp ls m").await.0, before);
+        assert!(!script(&cluster, "db ls").await.0.contains("year"));
+
+        // A script that has created such a policy may repeat its command.
+        for command in ["rp create m short", "db create short"] {
+            for retention in ["720s", "12m"] {
+                script(&cluster, &format!("{command} --retention {retention}")).await;
+            }
+        }
+        let agreed = cluster.quorate(&["ql", "CREATE DATABASE b WITH DURATION 12m", "--yes"]).await;
+        assert_eq!(agreed.code, Some(0), "{agreed:?}");
+        assert!(terminal_with(&cluster, &["ql", alter], "yes").await.0);
+        assert!(terminal(&cluster, "rp alter m autogen --retention 6m", "yes").await.0);
     });
 }
 
@@ -83,14 +115,23 @@ fn reads_name_the_policies_that_have_the_points_they_ask_for() {
         script(&cluster, "rp create m long").await;
         assert_eq!(script(&cluster, "export m").await.1, "", "the other policy is empty");
         script(&cluster, "rp alter m long --default").await;
-        for words in ["export m", "query m air", "query m air --every 1h --agg max --to 2024-01-02"]
-        {
+        for words in ["query m air", "query m air --every 1h --agg max --to 2024-01-02"] {
             let (_, said) = script(&cluster, words).await;
             assert!(said.contains("use --rp autogen"), "{words}: {said}");
         }
         for words in ["query m air --from 2024-01-02", "query m air --rp autogen"] {
             assert_eq!(script(&cluster, words).await.1, "", "{words}");
         }
+
+        // The default policy is exported in full before the export fails.
+        let copy = cluster.quorate(&["ql", "m", "SELECT v INTO air FROM autogen.air"]).await;
+        assert_eq!(copy.code, Some(0), "{copy:?}");
+        let export = cluster.quorate(&["export", "m"]).await;
+        assert_eq!((export.code, export.stdout.lines().count()), (Some(1), 1), "{export:?}");
+        assert!(export.stderr.contains("use --rp autogen"), "{export:?}");
+        assert_eq!(script(&cluster, "export m --rp long").await, (export.stdout, String::new()));
+        script(&cluster, "export m --from 2024-01-02").await;
+
         let (_, said) = script(&cluster, "rp drop m autogen --yes").await;
         assert!(said.contains("of points in 1 shard group"), "{said}");
     });

@@ -4,7 +4,9 @@
 //! Invariant: a query is compared with the same `SELECT INTO`, made by hand for the times of each
 //! run.
 
+use futures_util::TryStreamExt;
 use quorate_gateway::GatewayConfig;
+use quorate_influxql::{Bound, Context, Engine, Limits, parse};
 use quorate_tests::harness::{limit::simulated, ql::try_ql};
 
 use super::{
@@ -55,6 +57,19 @@ const CALLS: [&str; 39] = [
     "ceil(exp(1 / max(v))) + floor(ln(max(v))) + round(sqrt(sum(v))) + log(max(v), 3) + log2(sum(v)) + log10(sum(v)) + pow(min(v), 2)",
 ];
 
+/// Runs a `SELECT INTO` whose rows may replace each other, as those of a continuous query may.
+async fn run_by_hand(scene: &Scene, text: &str) {
+    let engine = Engine::new(scene.client.clone(), Limits::default());
+    let context = Context {
+        database: Some("metrics".to_owned()),
+        now: scene.client.env().clock.wall_ns().cast_signed(),
+        allows_collisions: true,
+        ..Context::default()
+    };
+    let statement = parse(text, &Bound::default()).unwrap().remove(0);
+    engine.run(&statement, &context).try_collect::<Vec<_>>().await.unwrap();
+}
+
 /// Runs each call as a query with this fill. `minutes` is its `RESAMPLE FOR`, and 1 stands for
 /// none. Returns how many were refused.
 async fn compare(seed: u64, fill: &str, minutes: u64) -> usize {
@@ -96,7 +111,7 @@ async fn compare(seed: u64, fill: &str, minutes: u64) -> usize {
         for end in [start, start + 60] {
             let condition =
                 format!("WHERE time >= {}s AND time < {end}s", start + 60 - 60 * minutes);
-            scene.ql(&select(at, "hand", &condition)).await;
+            run_by_hand(&scene, &select(at, "hand", &condition)).await;
         }
 
         let rows = async |target: &str| {

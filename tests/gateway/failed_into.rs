@@ -126,3 +126,43 @@ fn refused_and_expired_rows_do_not_count() {
         scene.finish().await;
     });
 }
+
+#[test]
+fn no_row_replaces_another_one_except_in_a_continuous_query() {
+    simulated(async {
+        let scene = Scene::start(10_203).await;
+        let at = scene.now() - 3 * HOUR;
+        let points = ["a,h=x v=1,same=7,x=1", "a,h=y v=2,same=7,y=1", "b,h=x v=3", "c,h=z v=4"];
+        scene.put("default", &points.map(|point| format!("{point} {at}\n")).concat()).await;
+
+        for select in [
+            "* INTO t FROM a",
+            "v INTO t FROM (SELECT v FROM a GROUP BY *) ORDER BY time DESC",
+            "top(v, 2) INTO t FROM a",
+            "distinct(v) INTO t FROM a",
+            "v INTO t FROM a, b GROUP BY *",
+            "sum(v) INTO t FROM b, c",
+        ] {
+            let said = scene.values(&format!("SELECT {select}")).await.unwrap_err();
+            assert!(said.contains("would lose values") && said.contains("GROUP BY *"), "{said}");
+        }
+        assert_eq!(scene.values("SELECT * FROM t").await.unwrap(), "");
+
+        for (target, select, count) in [
+            ("t1", "same AS v, x, y INTO t1 FROM a", "1"),
+            ("t2", "top(v, h, 2) AS v INTO t2 FROM a", "2"),
+            ("t3", "v INTO t3 FROM a, c GROUP BY *", "3"),
+            ("long././", "v INTO long.:MEASUREMENT FROM a, b GROUP BY *", "2 1"),
+        ] {
+            scene.ql(&format!("SELECT {select}")).await;
+            let counted = scene.values(&format!("SELECT count(v) FROM {target}")).await;
+            assert_eq!(counted.unwrap(), count, "{select}");
+        }
+
+        let select = "SELECT sum(v) INTO sums FROM b, c GROUP BY time(1h)";
+        scene.create("sums", select).await;
+        scene.backfill("sums", at - HOUR).await;
+        assert_eq!(scene.values("SELECT count(sum) FROM sums").await.unwrap(), "1");
+        scene.finish().await;
+    });
+}

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 
 use quorate_client::Client;
 use quorate_gateway::GatewayConfig;
+use quorate_influxql::InfluxQl;
 use quorate_tests::harness::{
     limit::simulated,
     ql::{put, ql, try_ql},
@@ -91,16 +92,23 @@ fn http_shortens_no_retention_to_minutes_if_that_deletes_points() {
             "CREATE DATABASE half WITH DURATION 6m",
         ] {
             let result = send(addr, create).await;
-            assert!(result.contains("for only 6m") && !result.contains("error"), "{result}");
+            assert!(result.contains("error") && result.contains("write 360s"), "{result}");
+            let error = client.influxql("metrics", create).execute().await.unwrap_err();
+            assert!(error.to_string().contains("m means minutes"), "{error}");
+
+            // A policy that has this retention already is no mistake.
+            run(addr, &create.replace("6m", "360s")).await;
+            run(addr, create).await;
         }
 
         run(addr, &alter("empty", "60m")).await;
-        run(addr, &alter("empty", "12m")).await;
+        assert!(send(addr, &alter("empty", "12m")).await.contains("write 720s"));
+        run(addr, &alter("empty", "720s")).await;
         run(addr, &alter("old", "14400m")).await;
         run(addr, &alter("old", "1h")).await;
-        ql(&client, &alter("old", "12m")).await;
+        ql(&client, &alter("old", "720s")).await;
         run(addr, &alter("old", "12m")).await;
-        run(addr, &alter("old", "30m")).await;
+        run(addr, &alter("old", "1800s")).await;
         cluster.finish().await;
     });
 }
@@ -140,6 +148,73 @@ fn statements_that_are_repeated_at_each_start_match_an_imported_policy() {
         }
         let listed = policies(&client).await;
         assert!(listed.ends_with("p 720h0m0s 1h0m0s 2 false\nq 24h0m0s 30m0s 2 false"), "{listed}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_deletion_that_names_one_policy_empties_no_other() {
+    simulated(async {
+        let (cluster, client) = one_node(12_104).await;
+        let gateway = gateway(&client, GatewayConfig::default()).await;
+        let in_policy = async |policy: &str, text: &str| {
+            let request = query("POST", text, &format!("&rp={policy}"));
+            ask(gateway.addr(), &request).await.unwrap().json()["results"][0].to_string()
+        };
+        ql(&client, "CREATE RETENTION POLICY long ON metrics DURATION INF REPLICATION 1").await;
+        put(&client, "default", "m,h=a v=1 10\nm,h=a v=2 20\nn v=3 10\no v=4 10").await.unwrap();
+        put(&client, "long", "m,h=a v=5 10").await.unwrap();
+
+        for text in ["DELETE WHERE time < 15s", "DROP SERIES FROM m, n", "DROP MEASUREMENT m"] {
+            for policy in ["default", "autogen", "misspelt"] {
+                let result = in_policy(policy, text).await;
+                assert!(result.contains("has matching points too"), "{text}: {result}");
+            }
+        }
+        assert_eq!(ql(&client, "SELECT sum(v) FROM m, long.m").await, "0 8.0");
+
+        for text in ["DELETE FROM m WHERE time > 15s", "DROP SERIES FROM n, o"] {
+            assert_eq!(in_policy("autogen", text).await, r#"{"statement_id":0}"#);
+        }
+        assert_eq!(ql(&client, "SELECT sum(v) FROM /./").await, "0 1.0");
+        run(gateway.addr(), "DROP MEASUREMENT m").await;
+        assert_eq!(ql(&client, "SELECT v FROM m, long.m").await, "");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_deletion_selects_no_series_for_the_lack_of_a_tag_that_none_has() {
+    simulated(async {
+        let (cluster, client) = one_node(12_105).await;
+        let points = "a,host=x,room=r v=1 1\na,host=y v=2 1\nb,host=x v=4 1\nc,host=x v=8 1";
+        put(&client, "default", points).await.unwrap();
+        let sums = async || ql(&client, "SELECT sum(v) FROM /./").await.replace('\n', ", ");
+
+        for text in [
+            "DELETE FROM a WHERE hots != 'x'",
+            "DROP SERIES WHERE hots !~ /x/",
+            "DELETE FROM b, c WHERE room = ''",
+            "DELETE FROM /b/ WHERE host = 'x' AND v::tag =~ /.*/",
+        ] {
+            let error = try_ql(&client, text).await.unwrap_err();
+            assert!(error.contains("no series of these measurements has the tag"), "{error}");
+        }
+
+        // Scheduled jobs rely on the success of a deletion that selects nothing.
+        for text in [
+            "DELETE WHERE hots = 'x'",
+            "DELETE FROM a WHERE v::tag = 'x'",
+            "DELETE FROM a, b WHERE hots != 'x' AND time > 5s",
+            "DELETE FROM b WHERE host = 'y' AND room = ''",
+            "DELETE FROM absent WHERE hots != 'x'",
+        ] {
+            ql(&client, text).await;
+        }
+        assert_eq!(sums().await, "0 3.0, 0 4.0, 0 8.0");
+
+        ql(&client, "DELETE FROM a, b WHERE room = ''").await;
+        assert_eq!(sums().await, "0 1.0, 0 8.0");
         cluster.finish().await;
     });
 }

@@ -473,7 +473,8 @@ fn a_second_cluster_takes_no_writes_once_it_has_met_the_first() {
         let notices = report.members[0].1.as_ref().unwrap().notices.clone().unwrap();
         let notice = notices.iter().find(|notice| notice.kind == "older_cluster").unwrap();
         assert!(
-            notice.stops && notice.detail.contains("quorate export db --connect 10.0.0.1:7100")
+            notice.stops
+                && notice.detail.contains("quorate export db --rp default --connect 10.0.0.1:7100")
         );
 
         // A client of the first cluster accepts nothing from the second.

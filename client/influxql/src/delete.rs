@@ -10,6 +10,7 @@
 //!   with its last series. A statement that is limited to one policy does not drop them.
 
 mod measurements;
+mod slips;
 
 use std::{collections::HashSet, ops::Range};
 
@@ -130,7 +131,12 @@ async fn check(
     let condition = statement.condition.as_ref();
     if let Some(time) = condition.and_then(|condition| plan::doubtful_time(condition, context.now))
     {
-        check_start(client, &deletion, time).await?;
+        slips::check_start(client, &deletion, time).await?;
+    }
+    slips::check_tag_keys(client, &deletion).await?;
+    if let (Some(named), None) = (context.policy.as_deref().filter(|name| !name.is_empty()), policy)
+    {
+        slips::check_other_policies(client, &deletion, database, named).await?;
     }
     Ok(Some(deletion))
 }
@@ -147,26 +153,6 @@ fn check_policy(database: &Database, policy: &str, kind: DeleteKind) -> Result<(
              FROM empties the measurement in that policy alone, and 'quorate drop-measurement' \
              drops it in all"
         )));
-    }
-    Ok(())
-}
-
-/// Refuses a deletion whose start lies in 1970 only because `time` has no unit or is a bare
-/// duration, if it would also delete later points. The author probably meant a date.
-async fn check_start(
-    client: &Client,
-    deletion: &CheckedDeletion,
-    time: &Expr,
-) -> Result<(), Error> {
-    for query in deletion.queries() {
-        if query.reaches_from_epoch_beyond_1970(client).await? {
-            return Err(Error::statement(format!(
-                "the time {time} counts nanoseconds from the start of 1970, so all later points \
-                 would be deleted. Write a date in single quotes ('2024-01-01'), a number with \
-                 its unit (1704067200s) or now() - 1h. Or add AND time < '1971-01-01' to delete \
-                 only the points of 1970"
-            )));
-        }
     }
     Ok(())
 }

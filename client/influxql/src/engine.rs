@@ -78,6 +78,10 @@ pub struct Context {
     /// The retentions that the request writes in minutes, and so may mean as months.
     #[doc(hidden)]
     pub retentions_in_minutes: Vec<std::time::Duration>,
+    /// Whether a row of `INTO` may replace another row of the same statement. A stored continuous
+    /// query must keep running even then.
+    #[doc(hidden)]
+    pub allows_collisions: bool,
 }
 
 impl Default for Context {
@@ -94,6 +98,7 @@ impl Default for Context {
             readable: Arc::new(|_| true),
             messages: Messages::default(),
             retentions_in_minutes: Vec::new(),
+            allows_collisions: false,
         }
     }
 }
@@ -202,7 +207,8 @@ impl Engine {
     }
 
     /// Limits `DELETE` and `DROP SERIES` to [`Context::policy`] if that is set, and then refuses
-    /// `DROP MEASUREMENT`. By default these statements apply to all policies, as in InfluxDB.
+    /// `DROP MEASUREMENT`. By default these statements apply to all policies, as in InfluxDB, and
+    /// are refused if the context names one policy while another would lose values.
     #[must_use]
     pub fn deleting_in_policy(self) -> Self {
         Self { deletes_in_policy: true, ..self }

@@ -4,6 +4,8 @@
 //! every column becomes a field, and a null is left out. A row of only nulls is neither written nor
 //! counted.
 
+pub(crate) mod collisions;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -37,6 +37,8 @@ pub(crate) async fn run(
     short_retentions: ShortRetentions,
     in_minutes: &[Duration],
 ) -> Result<(), Error> {
+    shortening::check_minutes(client, statement, in_minutes).await?;
+
     let admin = client.admin();
     let database = statement.database.as_str();
     let done = match &statement.action {

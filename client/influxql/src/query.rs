@@ -196,6 +196,7 @@ impl Query {
         }
 
         let span = watch::span(&context);
+        context.retentions_in_minutes = crate::retentions_in_minutes(&text, &bound);
         context.now = match engine.cluster() {
             Ok(client) => i64::try_from(client.env().clock.wall_ns()).unwrap_or(i64::MAX),
             Err(_) => Context::default().now,

@@ -128,6 +128,16 @@ impl DeleteQuery {
         Ok(())
     }
 
+    /// The tag keys whose test can select a series that lacks the tag, as `host != 'a'` does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keys_that_select_by_absence(&self) -> Vec<Bytes> {
+        let mut keys = BTreeMap::new();
+        tested_keys(&self.condition, false, &mut keys);
+        keys.retain(|_, selects_absent| *selects_absent);
+        keys.into_keys().cloned().collect()
+    }
+
     /// Whether the index has a series that the query selects.
     async fn selects_series(&self, client: &Client) -> Result<bool, Error> {
         for query in self.first_of_each_policy(client).await? {

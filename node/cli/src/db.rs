@@ -19,9 +19,9 @@ use super::{
     deletion::{ReportedShardSizes, delete},
     fail::Fail,
     output::Output,
-    rp,
+    rp::{self, retention::TypedRetention},
     table::{Table, WIDTH},
-    time::{format_retention, parse_retention},
+    time::format_retention,
 };
 
 /// Name of the policy that `db create` makes.
@@ -60,8 +60,8 @@ pub(crate) struct CreateDatabaseArgs {
           value_parser = clap::value_parser!(u32).range(1..=100))]
     replication: u32,
     /// How long points are kept: 1y, 30d, 12h; 0 keeps them forever
-    #[arg(long, value_name = "D", default_value = "0", value_parser = parse_retention)]
-    retention: u64,
+    #[arg(long, value_name = "D", default_value = "0", value_parser = TypedRetention::parse)]
+    retention: TypedRetention,
     /// Time range of one shard [default: auto, which depends on the retention; 7d if points are
     /// kept forever, and up to 13 weeks while shards stay small]
     #[arg(long, value_name = "D", value_parser = rp::parse_shard_duration)]
@@ -92,7 +92,7 @@ pub(crate) async fn run(command: DbCommand, env: Env) -> Result<(), Fail> {
 async fn create_database(args: CreateDatabaseArgs, env: Env) -> Result<(), Fail> {
     let policy = PolicySpec {
         name: FIRST_POLICY.to_owned(),
-        duration: args.retention,
+        duration: args.retention.ns,
         group_duration: args.shard_duration.unwrap_or(0),
         replication: args.replication,
     };
@@ -100,6 +100,10 @@ async fn create_database(args: CreateDatabaseArgs, env: Env) -> Result<(), Fail>
     let outcome = args
         .connect
         .with(&env, async |client| {
+            let map = client.map();
+            let present = map.database_named(&args.name);
+            args.retention.check(present.and_then(|own| own.policy_named(Some(FIRST_POLICY))))?;
+
             let outcome = client.admin().change_metadata(change).await?;
             rp::tell_of_growth(client, &args.name, FIRST_POLICY).await;
             Ok(outcome)

@@ -11,28 +11,30 @@ use quorate_protocol::{consistency::Level, id::NodeId, map::ClusterMap};
 use super::{
     connect::{ConnectFlags, resolve},
     fail::Fail,
+    other_policies,
     time::{Time, parse_time},
 };
 
 const EXAMPLES: &str = "\
 Examples:
-  quorate export metrics > metrics.lp
-  quorate export metrics --from now-1d --to now
+  quorate export metrics --rp autogen > metrics.lp
+  quorate export metrics --rp autogen --from now-1d --to now
 
 To write it into a database again, also text that is not UTF-8:
   quorate write other metrics.lp --encoding bytes
 
 Are the replicas the same? Each node answers from its own disk:
-  for n in n1 n2 n3; do quorate export metrics --node $n | sha256sum; done";
+  for n in n1 n2 n3; do quorate export metrics --rp autogen --node $n | sha256sum; done";
 
-/// Print a whole database as line protocol, sorted by series and time
+/// Print a policy of a database as line protocol, sorted by series and time
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ExportDatabaseArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
-    /// The retention policy [default: the database's default one]
+    /// The retention policy [default: the database's default one, and the exit code is 1 if
+    /// another one has points]
     #[arg(long, value_name = "POLICY")]
     rp: Option<String>,
     /// How many replicas of each shard must be read: one, quorum or all
@@ -77,9 +79,13 @@ async fn export(client: &Client, args: &ExportDatabaseArgs, now: u64) -> Result<
         ..Query::all(args.database.as_str())
     };
     let is_empty = print_lines(client, query.clone()).await?;
-    // Without --rp, a user may mistake the export of the default policy for the whole database.
-    if is_empty || args.rp.is_none() {
-        crate::other_policies::note(client, &query).await;
+
+    // Without --rp, a script may take the export of the default policy for the whole database.
+    if args.rp.is_none() {
+        return other_policies::check_none(client, &query).await;
+    }
+    if is_empty {
+        other_policies::note(client, &query).await;
     }
     Ok(())
 }

@@ -149,6 +149,7 @@ pub(crate) async fn run(mut args: QlArgs, env: Env) -> Result<(), Fail> {
             bound,
             look,
             needs_confirmation,
+            has_agreed: args.yes,
             env: env.clone(),
             counter: WriteCounter::default(),
             has_deleted: false,
@@ -204,6 +205,8 @@ struct QlSession {
     look: Look,
     /// Whether the user must agree before a statement destroys data.
     needs_confirmation: bool,
+    /// Whether the user has agreed to everything with `--yes`.
+    has_agreed: bool,
     env: Env,
     /// What the running statement has written.
     counter: WriteCounter,
@@ -216,7 +219,9 @@ impl QlSession {
     /// Runs statements without a prompt. A signal must not end an `INTO` without a word.
     async fn run_script(&mut self, steps: &[ScriptStep]) -> Result<(), Fail> {
         let has = |test: fn(&Command) -> bool| {
-            steps.iter().any(|step| matches!(step, ScriptStep::Command(command) if test(command)))
+            steps
+                .iter()
+                .any(|step| matches!(step, ScriptStep::Command(command, _) if test(command)))
         };
         // A question blocks this thread, so only the default action of a signal ends it.
         if !has(Command::has_into)
@@ -248,8 +253,8 @@ impl QlSession {
         let mut has_written = false;
 
         for (number, step) in steps.iter().enumerate() {
-            let statement = match step {
-                ScriptStep::Command(command) => &**command,
+            let (statement, in_minutes) = match step {
+                ScriptStep::Command(command, in_minutes) => (&**command, in_minutes),
                 ScriptStep::Insert(insert) => match insert.write(&self.client, &self.context).await
                 {
                     Ok(()) => continue,
@@ -261,6 +266,7 @@ impl QlSession {
                 },
             };
 
+            self.context.retentions_in_minutes.clone_from(in_minutes);
             if let Err(mut fail) = self.confirm_if_destructive(statement, &mut confirm).await {
                 if number > 0 && matches!(fail, Fail::Failed(_)) {
                     fail = fail.map_facts(|facts| {
@@ -316,17 +322,22 @@ impl QlSession {
     }
 
     /// Goes on only if the statement destroys nothing, or if the user agrees or need not be asked.
+    /// An agreement also confirms a retention in minutes.
     async fn confirm_if_destructive(
-        &self,
+        &mut self,
         statement: &Command,
         confirm: impl FnOnce() -> Result<(), Fail>,
     ) -> Result<(), Fail> {
+        if self.has_agreed {
+            self.context.retentions_in_minutes.clear();
+        }
         if !self.needs_confirmation {
             return Ok(());
         }
         let loss = self.engine.loss_of(statement, &self.context).await;
         let Some(loss) = loss.map_err(|error| explain(error, false))? else { return Ok(()) };
         warning::show(&self.client, &loss, self.env.clock.wall_ns()).await?;
+        self.context.retentions_in_minutes.clear();
         confirm()
     }
 }

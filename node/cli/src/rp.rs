@@ -8,6 +8,7 @@ mod followers;
 mod groups;
 mod ls;
 mod overstay;
+pub(crate) mod retention;
 mod truncate;
 
 use std::collections::BTreeMap;

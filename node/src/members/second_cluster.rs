@@ -127,7 +127,8 @@ fn copy_commands(map: &ClusterMap, from: &str, to: &str) -> Vec<String> {
             }
             // With two owners, one of them may be this node, which the other cluster has lost.
             let level = if policy.replication < 3 { " --consistency any" } else { "" };
-            let export = shell::arguments(&[name], &format!("{rp} --connect {from}"));
+            let own = shell::option("--rp", &policy.name);
+            let export = shell::arguments(&[name], &format!("{own} --connect {from}"));
             let write =
                 shell::arguments(&[name], &format!("{rp}{level} --encoding bytes --connect {to}"));
             commands.push(format!("quorate export {export} | quorate write {write}"));
@@ -196,7 +197,7 @@ mod tests {
 
         let wanted = [
             "quorate db create d --connect b:1",
-            "quorate export d --connect a:1 | quorate write d --encoding bytes --connect b:1",
+            "quorate export d --rp autogen --connect a:1 | quorate write d --encoding bytes --connect b:1",
             "quorate rp create d hour --replication 2 --retention 3600000000000ns --connect b:1",
             "quorate export d --rp hour --connect a:1 | quorate write d --rp hour --consistency any --encoding bytes --connect b:1",
         ];

@@ -216,6 +216,6 @@ fn the_advice_for_a_result_that_has_changed_its_type_spares_the_raw_points() {
         let results = async || script(&cluster, "export m --rp year").await.0;
         wait_until("a result", async || !results().await.is_empty()).await;
         assert!(!results().await.contains('i'));
-        assert_eq!(script(&cluster, "export m").await.0, raw);
+        assert_eq!(script(&cluster, "export m --rp autogen").await.0, raw);
     });
 }

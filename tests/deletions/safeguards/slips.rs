@@ -89,9 +89,9 @@ fn a_field_or_a_mistyped_key_is_not_taken_for_a_tag() {
         }
         assert_eq!(points(&cluster, "autogen").await, 2);
 
-        // In InfluxQL, a series without a tag has the empty value for it.
-        ql(&cluster, &["DELETE WHERE hots != 'a'"]).await;
-        assert_eq!(points(&cluster, "autogen").await, 0);
+        let misspelt = ["ql", "m", "DELETE WHERE hots != 'a'", "--yes"];
+        refused(&cluster, &misspelt, "has the tag \"hots\"").await;
+        assert_eq!(points(&cluster, "autogen").await, 2);
     });
 }
 

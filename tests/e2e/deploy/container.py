@@ -154,7 +154,8 @@ class Container(unittest.TestCase):
         wait_until("both families", lambda: len(host.run("quorate export udp --rp year; quorate export nas").splitlines()) == 6)
         self.assertIn("m,host=tcp value=1", host.run("quorate export nas --rp raw"))
         self.assertIn("m,host=udp,x=1,y=2 value=1", host.run("quorate export nas"))
-        self.assertNotIn("v=1", host.run("quorate export udp"), "only Graphite's policy becomes the default")
+        # Only Graphite's policy becomes the default.
+        host.refuses("quorate export udp", "use --rp year")
         self.assertIn("collectd", host.run("curl -f localhost:8086/query -d 'q=SHOW DATABASES%3B DROP DATABASE collectd'"))
         stop(process)
         wait_healthy(host, host.start(command, **variables))

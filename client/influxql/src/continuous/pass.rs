@@ -486,7 +486,7 @@ impl Executor {
         now: i64,
     ) -> Result<(), Error> {
         let database = Some(self.query.target.0.clone());
-        let context = Context { database, now, ..Context::default() };
+        let context = Context { database, now, allows_collisions: true, ..Context::default() };
         // Run without tracking partial writes, because the write rule decides which rows are
         // written and makes it safe to repeat a run.
         let answer = self.computer.engine.through(source).run_plainly(

@@ -2,7 +2,8 @@
 //!
 //! Invariants: with `:MEASUREMENT`, each measurement is read in its own types. `SELECT *` is
 //! refused before it writes if it would round or leave out values. Rows are written batch by batch
-//! as they are computed, so a statement that fails later may have written some.
+//! as they are computed, so a statement that fails later may have written some. It fails before one
+//! of its rows replaces another.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -20,7 +21,7 @@ use crate::{
     ast::{Expr, Input, Select, Target},
     column::Column,
     error::{Error, Limit},
-    into::{BATCH_BYTES, IntoBatchWriter, OriginSeries},
+    into::{BATCH_BYTES, IntoBatchWriter, OriginSeries, collisions::CollisionCheck},
     plan::{FieldTypesByName, PlannerLookups, SelectPlan},
     result::{Chunk, Series},
     source,
@@ -94,8 +95,13 @@ pub(super) async fn write(
     let mut writer = IntoBatchWriter::new(target.measurement.clone(), batch_bytes);
     let mut held = execution.budget.hold();
 
-    // Copies one measurement. The outer error is a failed read, and the inner one a failed write.
+    let merged_sources = if target.measurement.is_some() { shared.measurements().len() } else { 1 };
+    let mut collisions = CollisionCheck::new(merged_sources, execution.budget.most_bytes() / 4);
+
+    // Copies one measurement. The outer error is a failed read, and the inner one a failed or refused
+    // write.
     let mut copy = async |mut answer: AnswerProducer| {
+        collisions.begin_source();
         while let Some(mut chunk) = answer.next().await? {
             let origin = answer.origin();
             let name =
@@ -105,9 +111,16 @@ pub(super) async fn write(
             }
 
             let tags = &answer.plan.tag_columns;
+            if !context.allows_collisions
+                && let Err(error) = collisions.check(&origin, &chunk, tags)
+            {
+                return Ok(Err(error));
+            }
+
             let bytes =
                 chunk.columns.iter().map(Column::bytes).sum::<usize>() + ROW_BYTES * chunk.len();
-            held.reserve(BATCH_MEMORY_FACTOR * (writer.bytes() + bytes)).await?;
+            held.reserve(BATCH_MEMORY_FACTOR * (writer.bytes() + bytes) + collisions.bytes())
+                .await?;
 
             // Without tag columns, the whole chunk is pushed at once. With them, each row may
             // belong to another series, and is pushed by itself.

@@ -1,18 +1,19 @@
-//! Guards against an `ALTER RETENTION POLICY` that deletes points by accident. Quorate accepts
-//! three forms that InfluxDB refuses: a retention under an hour, a retention that is shorter than
-//! the shard groups, and `autogen` as an alias of the default policy. This file refuses them where
-//! they would delete points, the second one only if it is written in minutes.
+//! Guards against a retention that deletes points by accident. Quorate accepts three forms that
+//! InfluxDB refuses: a retention under an hour, a retention that is shorter than the shard groups,
+//! and `autogen` as an alias of the default policy. This file refuses them where they would delete
+//! points, the second one only if it is written in minutes. It always refuses the first one in the
+//! unit `m`, which may be meant as months.
 //!
-//! Invariant: a statement that shortens no retention is never refused here.
+//! Invariant: a statement that leaves a retention as it is is never refused here.
 
 use std::time::Duration;
 
 use quorate_client::{Client, PolicyOptions, admin::Policy};
 
-use super::{INFLUXDB_MIN_DURATION, settings, spec};
+use super::{INFLUXDB_MIN_DURATION, fresh_map, settings, spec};
 use crate::{
     Name,
-    ast::{Action, Manage, PolicyChange},
+    ast::{Manage, PolicyChange},
     error::Error,
     syntax::duration::short,
 };
@@ -85,20 +86,30 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Returns a warning for a statement that creates a policy with a retention under an hour.
-pub(super) fn warning(statement: &Manage, policy: &Policy) -> Option<String> {
-    let (_, options) = settings(&statement.action)?;
-    let retention = options.retention?;
-    let is_short = !retention.is_zero() && retention < INFLUXDB_MIN_DURATION;
-    if !is_short || matches!(statement.action, Action::AlterPolicy(_)) {
-        return None;
+/// Refuses a statement that gives a policy a retention under an hour in the unit `m`.
+pub(super) async fn check_minutes(
+    client: &Client,
+    statement: &Manage,
+    in_minutes: &[Duration],
+) -> Result<(), Error> {
+    let Some((name, options)) = settings(&statement.action) else { return Ok(()) };
+    let is_doubtful = |retention: &Duration| {
+        !retention.is_zero() && *retention < INFLUXDB_MIN_DURATION && in_minutes.contains(retention)
+    };
+    let Some(retention) = options.retention.filter(is_doubtful) else { return Ok(()) };
+
+    // An application repeats its statements at each start.
+    let map = fresh_map(client).await?;
+    let present = map.database_named(&statement.database).and_then(|own| own.policy_named(name));
+    if present.is_some_and(|policy| Duration::from_nanos(policy.duration) == retention) {
+        return Ok(());
     }
 
-    Some(format!(
-        "policy {:?} of database {:?} keeps its points for only {}. The unit m means minutes, so \
-         if you mean months, use ALTER RETENTION POLICY with days, such as DURATION 180d",
-        policy.name,
-        statement.database,
-        short(retention)
-    ))
+    Err(Error::statement(format!(
+        "retention policy duration must be at least 1h0m0s, because {} may be meant as months. \
+         The unit m means minutes, so write months as days, such as 365d. If you mean minutes, \
+         write {}s, or use 'quorate rp alter' with --yes",
+        short(retention),
+        retention.as_secs()
+    )))
 }

@@ -7,7 +7,7 @@
 use quorate_client::ClusterMap;
 use quorate_protocol::shell;
 
-use super::{settings, shortening};
+use super::settings;
 use crate::{Command, Statement, admin::Admin, ast::Manage, source};
 
 /// Explains what two copies mean for a policy, and how to give it three.
@@ -41,7 +41,5 @@ fn warning(statement: &Manage, map: &ClusterMap) -> Option<String> {
     let policy = source::policy(database, name).ok()?;
 
     let has_got_two = options.replication == Some(2) && policy.replication == 2;
-    let of_copies = has_got_two.then(|| two_copies_warning(&database.name, &policy.name));
-    let warnings = shortening::warning(statement, policy).into_iter().chain(of_copies);
-    warnings.reduce(|first, second| format!("{first}; also, {second}"))
+    has_got_two.then(|| two_copies_warning(&database.name, &policy.name))
 }

@@ -3,8 +3,10 @@
 //! Invariant: an `INSERT` takes the rest of its line, because line protocol may contain semicolons.
 //! As in that shell, a line may end a statement, but only where the text does not parse otherwise.
 
+use std::time::Duration;
+
 use quorate_client::{Batch, Client, WriteOptions};
-use quorate_influxql::{Bound, Command, Context, parse_commands};
+use quorate_influxql::{Bound, Command, Context, parse_commands, retentions_in_minutes};
 use quorate_protocol::line;
 
 use crate::fail::Fail;
@@ -14,7 +16,8 @@ pub(super) const NAME_A_DATABASE: &str =
 
 /// One statement.
 pub(super) enum ScriptStep {
-    Command(Box<Command>),
+    /// With the retentions that its text writes in minutes.
+    Command(Box<Command>, Vec<Duration>),
     Insert(InsertStatement),
     /// `USE DB[.POLICY]`.
     Use(String),
@@ -39,7 +42,8 @@ pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<ScriptStep>, Fail> {
 
 pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<ScriptStep>, Fail> {
     let commands = |text: &str| {
-        let step = |command: Command| ScriptStep::Command(command.into());
+        let in_minutes = retentions_in_minutes(text, bound);
+        let step = |command: Command| ScriptStep::Command(command.into(), in_minutes.clone());
         parse_commands(text, bound).map(|all| all.into_iter().map(step).collect::<Vec<_>>())
     };
     // The error of a text that has this many lines before it.
@@ -166,7 +170,7 @@ mod tests {
         let text = "SHOW DATABASES;\ninsert m s=\"a;b\"\nINSERT INTO \"my db\".p m v=1\nINSERT INTO p m v=2\nSHOW USERS\n-- b\nCREATE DATABASE b\nUSE b;";
         let steps = read(text, &Bound::default()).unwrap();
         let shown = steps.iter().map(|step| match step {
-            ScriptStep::Command(command) => command.to_string(),
+            ScriptStep::Command(command, _) => command.to_string(),
             ScriptStep::Use(name) => format!("use {name}"),
             ScriptStep::Insert(insert) => {
                 format!("{:?} {:?} {}", insert.database, insert.policy, insert.line)

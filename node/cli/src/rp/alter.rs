@@ -2,7 +2,11 @@
 //!
 //! Invariant: a shorter retention is always reported together with the data that it deletes.
 
-use std::{ops::RangeInclusive, time::Duration};
+use std::{
+    io::{IsTerminal, stdin},
+    ops::RangeInclusive,
+    time::Duration,
+};
 
 use clap::Args;
 use quorate_client::{Client, Env};
@@ -14,13 +18,14 @@ use quorate_protocol::{
 
 use super::{
     apply_changes, followers::LeftBehindWarnings, overstay, parse_shard_duration, policy, report,
+    retention::TypedRetention,
 };
 use crate::{
     connect::{ConnectFlags, database, map_with},
     deletion::{ReportedShardSizes, delete},
     fail::Fail,
     node_ctl,
-    time::{format_duration, parse_retention},
+    time::format_duration,
 };
 
 /// How long the nodes may take to tell the time.
@@ -46,8 +51,8 @@ pub(crate) struct AlterPolicyArgs {
     #[arg(long, requires = "existing", conflicts_with_all = ["retention", "shard_duration", "default"])]
     dry_run: bool,
     /// How long points are kept: 1y, 30d, 12h; 0 keeps them forever
-    #[arg(long, alias = "duration", value_name = "D", value_parser = parse_retention)]
-    retention: Option<u64>,
+    #[arg(long, alias = "duration", value_name = "D", value_parser = TypedRetention::parse)]
+    retention: Option<TypedRetention>,
     /// Time range of one shard, for new groups; auto takes the default, and lets groups of 7d grow
     /// while they stay small [default: unchanged, or shorter if the new retention is shorter than
     /// that]
@@ -56,7 +61,7 @@ pub(crate) struct AlterPolicyArgs {
     /// Make it the default policy, for writes and queries that name none
     #[arg(long)]
     default: bool,
-    /// Do not ask on a terminal before the retention is shortened
+    /// Do not ask on a terminal before the retention is shortened, and accept one such as 12m
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -72,7 +77,7 @@ pub(super) async fn run(args: AlterPolicyArgs, env: Env) -> Result<(), Fail> {
     }
 
     let alter = PolicyChange {
-        duration: args.retention,
+        duration: args.retention.map(|retention| retention.ns),
         group_duration: args.shard_duration,
         replication: args.replication,
     };
@@ -96,7 +101,7 @@ pub(super) async fn run(args: AlterPolicyArgs, env: Env) -> Result<(), Fail> {
 
     let altered = args.connect.with(&env, async |client| {
         apply(client, &args, changes).await?;
-        if args.retention.or(args.shard_duration).is_some() {
+        if args.retention.is_some() || args.shard_duration.is_some() {
             overstay::tell_of_growth(client, &args.database, &args.name).await;
         }
         Ok(())
@@ -119,11 +124,18 @@ async fn apply(client: &Client, args: &AlterPolicyArgs, changes: Vec<Change>) ->
     let old = policy(&map, &args.database, Some(&args.name))?;
     let is_auto = args.shard_duration == Some(0);
 
+    // A retention of 0 keeps points forever.
+    let retention = args.retention.map(|retention| retention.ns);
+    let shorter = retention.filter(|new| *new > 0 && (old.duration == 0 || *new < old.duration));
+    let is_asked = shorter.is_some() && stdin().is_terminal();
+    if let Some(typed) = args.retention.filter(|_| !args.yes && !is_asked) {
+        typed.check(Some(old))?;
+    }
+
     let work = async {
         // This comes first, so that its refusal leaves the policy as it was. So does the refusal of
         // the retention.
-        let is_valid = args
-            .retention
+        let is_valid = retention
             .is_none_or(|retention| retention == 0 || RETENTION_RANGE_NS.contains(&retention));
         if is_auto && is_valid && !client.admin().let_groups_grow(old.id).await? {
             return Err(Fail::failed(
@@ -139,9 +151,7 @@ async fn apply(client: &Client, args: &AlterPolicyArgs, changes: Vec<Change>) ->
         apply_changes(client, &args.database, changes).await.map(|()| warnings.print())
     };
 
-    // A retention of 0 keeps points forever.
-    let is_shorter = |new: &u64| *new > 0 && (old.duration == 0 || *new < old.duration);
-    let Some(duration) = args.retention.filter(is_shorter) else { return work.await };
+    let Some(duration) = shorter else { return work.await };
 
     // This machine's clock may be wrong, and the deletion that the message names cannot be undone.
     let trusted_ns = client.admin().trusted_time(ANSWER_TIMEOUT).await;

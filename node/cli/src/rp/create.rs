@@ -5,12 +5,12 @@ use quorate_client::Env;
 use quorate_protocol::change::{Change, PolicySpec};
 
 use super::{
-    apply_changes, followers::LeftBehindWarnings, parse_shard_duration, report, tell_of_growth,
+    apply_changes, followers::LeftBehindWarnings, parse_shard_duration, report,
+    retention::TypedRetention, tell_of_growth,
 };
 use crate::{
     connect::{self, ConnectFlags, map_with},
     fail::Fail,
-    time::parse_retention,
 };
 
 /// Create a policy; succeeds if it exists with the same settings
@@ -26,8 +26,8 @@ pub(crate) struct CreatePolicyArgs {
           value_parser = clap::value_parser!(u32).range(1..=100))]
     replication: u32,
     /// How long points are kept: 1y, 30d, 12h; 0 keeps them forever
-    #[arg(long, alias = "duration", value_name = "D", default_value = "0", value_parser = parse_retention)]
-    retention: u64,
+    #[arg(long, alias = "duration", value_name = "D", default_value = "0", value_parser = TypedRetention::parse)]
+    retention: TypedRetention,
     /// Time range of one shard [default: auto, which depends on the retention; 7d if points are
     /// kept forever, and up to 13 weeks while shards stay small]
     #[arg(long, value_name = "D", value_parser = parse_shard_duration)]
@@ -42,7 +42,7 @@ pub(crate) struct CreatePolicyArgs {
 pub(super) async fn run(args: CreatePolicyArgs, env: Env) -> Result<(), Fail> {
     let policy = PolicySpec {
         name: args.name.clone(),
-        duration: args.retention,
+        duration: args.retention.ns,
         group_duration: args.shard_duration.unwrap_or(0),
         replication: args.replication,
     };
@@ -52,6 +52,8 @@ pub(super) async fn run(args: CreatePolicyArgs, env: Env) -> Result<(), Fail> {
     let created = args.connect.with(&env, async |client| {
         let map = map_with(client, &args.database).await?;
         let database = connect::database(&map, &args.database)?;
+        args.retention.check(database.policy_named(Some(&args.name)))?;
+
         let warnings = if default {
             LeftBehindWarnings::of_default(client, database, &args.name).await
         } else {
