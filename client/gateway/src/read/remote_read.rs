@@ -10,7 +10,8 @@
 //! metrics and labels, and `matcher` tests those labels. `selector` reads one selector from the
 //! cluster, `values` turns its rows into samples, `totals` adds up its deltas, and `order` sorts
 //! its series. `samples` encodes the series as a single response, `chunks` encodes them for
-//! streaming, and `resume` streams them. `buffer` accounts for the encoded bytes.
+//! streaming, and `resume` streams them. `buffer` accounts for the encoded bytes. `overlaps` keeps
+//! metrics of the same name apart.
 
 use std::{sync::Arc, time::Duration};
 
@@ -46,6 +47,7 @@ mod matcher;
 mod message;
 mod naming;
 mod order;
+mod overlaps;
 mod resume;
 mod samples;
 mod selector;

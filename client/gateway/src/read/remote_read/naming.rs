@@ -160,6 +160,10 @@ fn excluding_prefix(measurement: &[u8], name: &[u8]) -> Option<usize> {
         .map(|at| at + 1)
 }
 
+const fn is_main_field(name: &[u8]) -> bool {
+    matches!(name, FIELD | b"gauge" | b"counter")
+}
+
 /// Names the metric that a field has in the series of one origin.
 fn metric(
     measurement: &Measurement,
@@ -172,7 +176,7 @@ fn metric(
         && field.kind == FieldType::Integer;
     // The measurement alone names the metric of its main field. Other fields add a suffix or a
     // label.
-    let is_main = is_bits || matches!(&field.name[..], FIELD | b"gauge" | b"counter");
+    let is_main = is_bits || is_main_field(&field.name);
     let base = &measurement.name[..];
     let suffix = text(&field.name);
     let has = |name: &[u8]| measurement.field(name).is_some();
@@ -218,6 +222,20 @@ pub(super) fn shared_labels(
 }
 
 impl FieldMetric {
+    /// The name and the bound, by which a reader tells the metrics of a series apart.
+    pub(super) fn identity(&self) -> (&str, Option<&str>) {
+        (&self.name, self.bound_label.as_ref().map(|label| label.value.as_str()))
+    }
+
+    /// Names the stored metric, as in `disk:used`. The main fields of a measurement are one metric,
+    /// because a sender may change from one to another.
+    pub(super) fn stored_as(&self, measurement: &[u8]) -> String {
+        if self.semantics.is_bits || is_main_field(&self.field) {
+            return text(measurement);
+        }
+        format!("{}:{}", text(measurement), text(&self.field))
+    }
+
     /// All labels of this metric in a series that has these shared labels.
     pub(super) fn labels(&self, mut labels: BTreeMap<String, String>) -> Vec<PromLabel> {
         if !self.name.is_empty() {
@@ -231,7 +249,7 @@ impl FieldMetric {
 }
 
 /// Adds a label. If the name exists already, the values are joined by a semicolon.
-fn add(labels: &mut BTreeMap<String, String>, name: String, value: &str) {
+pub(super) fn add(labels: &mut BTreeMap<String, String>, name: String, value: &str) {
     let joined = labels.entry(name).or_default();
     if !joined.is_empty() {
         joined.push(';');

@@ -36,6 +36,7 @@ use super::{
     message::{PromSeries, ReadHints, ReadQuery},
     naming::{self, FieldMetric, NAME_LABEL, ReaderGeneration, SeriesOrigin},
     order::{LabelOrderSorter, SeriesListing, SortKey},
+    overlaps::{self, STORED_AS, SameNamedSeries},
     totals::DeltaEvaluation,
 };
 use crate::{
@@ -125,6 +126,17 @@ impl SeriesSelector {
         query.policy = Some(policy.name.clone());
         let candidates = self.candidates(schema, &budget, &mut held).await?;
 
+        let mut same_named = SameNamedSeries::new(&budget);
+        for (measurement, metrics) in overlaps::same_named(&candidates) {
+            let whole = Query { measurement: Some(measurement.clone()), ..query.clone() };
+            let tags = self.tags(&*source, whole.clone(), &candidates).await?;
+            let narrowed = self.with_tag_condition(whole, &tags, &source, &budget, &mut held)?;
+            let (query, source) = &*narrowed;
+            let fields = field_names(metrics.iter().map(|metric| &metric.field).collect());
+            let query = Query { fields, ..query.clone() };
+            same_named.read(&**source, query, &metrics, self.reader).await?;
+        }
+
         // A selector such as `{job="a"}` lists the database once, instead of each of its thousands
         // of measurements.
         let is_broad = candidates.len() > 1.max(schema.measurements.len() / 2);
@@ -148,6 +160,7 @@ impl SeriesSelector {
             let mut found = MatchingSeriesLister {
                 selector: self,
                 candidates: &candidates,
+                same_named: &same_named,
                 after: after.as_ref(),
                 listing: &mut listing,
                 budget: &budget,
@@ -330,7 +343,7 @@ impl SeriesSelector {
     fn matchers_on_tags(&self, scope: Option<&Bytes>, candidates: &CandidateMetrics) -> Vec<usize> {
         let parts = metrics_in(candidates, scope).filter_map(|metric| metric.bound_label.as_ref());
         let others: BTreeSet<&str> =
-            parts.map(|bound_label| &*bound_label.name).chain([NAME_LABEL]).collect();
+            parts.map(|bound_label| &*bound_label.name).chain([NAME_LABEL, STORED_AS]).collect();
         (0..self.matchers.len()).filter(|at| !others.contains(&*self.matchers[*at].name)).collect()
     }
 }
@@ -339,6 +352,7 @@ impl SeriesSelector {
 struct MatchingSeriesLister<'a> {
     selector: &'a SeriesSelector,
     candidates: &'a CandidateMetrics,
+    same_named: &'a SameNamedSeries,
     /// The last series that the reader already has.
     after: Option<&'a SortKey>,
     listing: &'a mut SeriesListing,
@@ -421,7 +435,13 @@ impl<'a> MatchingSeriesLister<'a> {
         }
 
         for metric in present {
-            let labels = metric.labels(shared.clone());
+            let mut labels = metric.labels(shared.clone());
+            if self.same_named.overlap(&labels) {
+                let mut apart = shared.clone();
+                naming::add(&mut apart, STORED_AS.to_owned(), &metric.stored_as(measurement));
+                labels = metric.labels(apart);
+            }
+
             if self.selector.matchers.iter().all(|matcher| matcher.accepts_series(&labels)) {
                 let labels = SortKey::of(&labels);
                 if self.after.is_none_or(|after| labels > *after) {

@@ -274,11 +274,33 @@ fn samples_keep_their_bits_within_a_range_that_includes_both_ends() {
 
 #[test]
 fn stored_series_with_the_same_labels_become_one() {
-    let memory = lines("a b_c=2 2000000\na_b c=1 1000000\na_b c=3 3000000\na.b.c value=4 4000000");
+    let memory = lines("a b_c=3 3000000\na_b c=1 1000000\na_b c=2 2000000\na.b.c value=4 4000000");
     assert_eq!(
         shown(&memory, &[("__name__", "=", "a_b_c")], ReaderGeneration::Current),
         ["a_b_c: 1 2 3 4"]
     );
+}
+
+#[test]
+fn metrics_of_one_name_stay_apart_in_the_series_where_their_times_overlap() {
+    let memory = lines(
+        "disk.used,host=a value=10 1000000\ndisk.used,host=a value=11 3000000\n\
+         disk,host=a used=9000 2000000\n\
+         disk.used,host=b value=1 1000000\ndisk_used,host=b value=2 2000000",
+    );
+    let reader = ReaderGeneration::Current;
+    let all = [
+        "disk_used host=a stored_as=disk.used: 10 11",
+        "disk_used host=a stored_as=disk:used: 9000",
+        "disk_used host=b: 1 2",
+    ];
+    assert_eq!(shown(&memory, &[("__name__", "=", "disk_used")], reader), all);
+    assert_eq!(shown(&memory, &[("host", "=", "a")], reader), all[..2]);
+    assert_eq!(shown(&memory, &[("stored_as", "=", "disk:used")], reader), all[1..2]);
+
+    // This range has one sample of each metric.
+    let short = ReadQuery { start: 1, end: 2, ..query(&[("host", "=", "a")]) };
+    assert_eq!(read_all(&memory, vec![short], reader)[0].len(), 2);
 }
 
 #[test]

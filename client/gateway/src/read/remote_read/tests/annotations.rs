@@ -50,8 +50,8 @@ fn a_total_begins_with_the_read_and_has_every_delta_once() {
 #[test]
 fn a_total_continues_from_unmarked_values_and_spans_series_with_the_same_labels() {
     let memory = lines(format!(
-        "merged.a gauge=1,{DELTA} 1000000\n\
-         merged_a gauge=2,{DELTA} 2000000\n\
+        "merged_a gauge=1,{DELTA} 1000000\n\
+         merged.a gauge=2,{DELTA} 2000000\n\
          merged.a gauge=4,{DELTA} 3000000\n\
          switched counter=100 1000000\n\
          switched gauge=5,{DELTA} 2000000\n\
