@@ -176,6 +176,12 @@ fn a_query_has_its_own_time_limit_and_ends_when_its_client_leaves_or_stops_readi
         assert_eq!(get(addr, small, "").await.status, 200);
         assert!(stalled.answer(true).await.is_err());
 
+        let mut pausing = Connection::open(addr).await.unwrap();
+        pausing.send(&query("GET", &long(30_000), "&chunked=true").bytes()).await.unwrap();
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(get(addr, small, "").await.status, 503, "the query has ended");
+        assert!(pausing.answer(true).await.unwrap().text().contains("1970-01-01T08:19:59Z"));
+
         cluster.net().set_link(Link { latency: Duration::from_millis(500), ..Link::default() });
         let mut leaving = Connection::open(addr).await.unwrap();
         leaving.send(&query("GET", small, "").bytes()).await.unwrap();

@@ -121,7 +121,8 @@ pub struct GatewayConfig {
     pub head_timeout_ms: u64,
     /// Time for the body of a request to arrive, in milliseconds. Default 30,000. Raise it for
     /// large batches over slow links. A request of many batches gets 413 if storing it takes this
-    /// much longer than `timeout_ms`. A query ends when its client has read nothing for this long.
+    /// much longer than `timeout_ms`. A query ends when its client has read nothing for this long,
+    /// unless it has asked for chunks.
     pub body_timeout_ms: u64,
     /// How long a connection may stay open without a request, in milliseconds. Default 300,000.
     /// Senders reuse connections; less makes them connect more often.

@@ -98,7 +98,7 @@ impl PhaseTracker {
     }
 
     /// Lets the answer stay unread for as long as a query may take, because its client may first
-    /// wait for other answers.
+    /// wait for other answers, or pass each piece on to a slow target.
     pub(crate) fn allow_late_reading(&self) {
         self.reads_late.store(true, Relaxed);
     }

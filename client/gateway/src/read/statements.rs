@@ -112,6 +112,10 @@ async fn prepare(
 
     if statements.iter().any(reads_data) {
         request.phase_tracker.begin_query();
+        // A program that copies data asks for chunks, and pauses while its own target is busy.
+        if parameters.get("chunked") == Some("true") {
+            request.phase_tracker.allow_late_reading();
+        }
     }
     let options = reply::ReplyOptions {
         style,
