@@ -6,17 +6,18 @@
 
 #[cfg(feature = "blocking")]
 pub mod blocking;
+mod messages;
 mod rows;
 mod watch;
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::{Client, FromRow, Level, read::Deadline};
 use quorate_protocol::boxed;
 
 pub use self::rows::RowStream;
-use self::watch::ReadExtent;
+use self::{messages::MessageHandler, watch::ReadExtent};
 use crate::{Bound, Chunks, Context, Engine, Error, Limits, Parameter, parse_commands};
 
 /// Adds the method [`influxql`](Self::influxql) to a [`Client`], to a blocking client and to an
@@ -57,6 +58,7 @@ impl InfluxQl for Engine {
             bound: Bound::default(),
             context,
             timeout,
+            on_message: Arc::new(messages::log),
         }
     }
 }
@@ -88,6 +90,7 @@ pub struct Query {
     bound: Bound,
     context: Context,
     timeout: Option<Duration>,
+    on_message: MessageHandler,
 }
 
 impl Query {
@@ -125,6 +128,16 @@ impl Query {
     /// of several chunks has to be taken in time.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
+        self
+    }
+
+    /// Calls `handler` with the message of each statement that has one. A message explains an
+    /// answer that may surprise, such as a call without a value. By default it is logged as a
+    /// warning with `tracing`.
+    ///
+    /// Some messages are known only after the last row, so a reader that stops early may miss them.
+    pub fn on_message(mut self, handler: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        self.on_message = Arc::new(handler);
         self
     }
 
@@ -179,7 +192,8 @@ impl Query {
 
     /// The answers of all statements. The caller must stop at the first error.
     fn chunks(self, wanted: ReadExtent) -> Chunks {
-        let Self { mut engine, shares_engine, text, bound, mut context, timeout } = self;
+        let Self { mut engine, shares_engine, text, bound, mut context, timeout, on_message } =
+            self;
         if let Some(timeout) = timeout
             && !shares_engine
             && let Ok(client) = engine.cluster().cloned()
@@ -204,9 +218,9 @@ impl Query {
 
         match parse_commands(&text, &bound) {
             Ok(commands) => {
-                let statements = commands
-                    .into_iter()
-                    .map(move |command| engine.execute_counted(&command, &context));
+                let statements = commands.into_iter().map(move |command| {
+                    messages::execute(&engine, command, &context, Arc::clone(&on_message))
+                });
                 watch::watched(statements, wanted, span, deadline)
             }
             Err(error) => {

@@ -61,6 +61,11 @@ impl Query {
         Self { query: self.query.timeout(timeout), ..self }
     }
 
+    /// Calls `handler` with the message of each statement; see [`crate::Query::on_message`].
+    pub fn on_message(self, handler: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        Self { query: self.query.on_message(handler), ..self }
+    }
+
     /// Returns the rows as an iterator, which holds only a part of a large answer at a time. All
     /// errors come through it.
     pub fn fetch<T: FromRow + Send>(self) -> Iter<RowStream<T>> {
