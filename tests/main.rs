@@ -28,6 +28,7 @@ mod command {
     mod dev;
     mod help_width;
     mod journald;
+    mod lists;
     mod manual;
     pub(crate) mod metrics_and_health;
     mod playbook;

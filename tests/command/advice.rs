@@ -86,7 +86,7 @@ fn the_deletion_for_a_held_group_removes_only_the_stray_point() {
 }
 
 #[test]
-fn a_load_that_hides_a_tag_names_the_way_back() {
+fn a_load_that_makes_a_field_of_a_tag_names_the_way_back() {
     real(async {
         let cluster = start().await;
         write(&cluster, "", "temp,room=attic v=1 1700000000").await;
@@ -102,9 +102,10 @@ fn a_load_that_hides_a_tag_names_the_way_back() {
         let other = "time,room,v\n1700000000,cellar,3";
         for (flags, text) in [(as_field, other), ("", "temp room=\"cellar\" 1700000000")] {
             let warning = write(&cluster, flags, text).await;
-            assert_ne!(paste(&cluster, panel).await, shown);
-            paste(&cluster, &command(&warning, "drop-field").expect(&warning)).await;
             assert_eq!(paste(&cluster, panel).await, shown);
+            assert!(paste(&cluster, "quorate export -- -d").await.contains("cellar"));
+            paste(&cluster, &command(&warning, "drop-field").expect(&warning)).await;
+            assert!(!paste(&cluster, "quorate export -- -d").await.contains("cellar"));
         }
 
         write(&cluster, as_field, other).await;
@@ -179,7 +180,7 @@ fn nodes_that_are_down_are_not_taken_for_another_fault() {
         let (shards, hints, queries, moves) = tokio::join!(
             paste(&cluster, "! quorate shard verify"),
             paste(&cluster, "! quorate hints verify"),
-            paste(&cluster, "quorate cq ls"),
+            paste(&cluster, "quorate cq ls --consistency one"),
             paste(&cluster, "quorate node-ctl moves"),
         );
         assert!(shards.ends_with(": 4 replicas could not be checked\n"), "{shards}");

@@ -320,6 +320,20 @@ impl Statement {
         self.calls.iter().any(|call| call.ignores_host) && self.condition.is_some_and(mixes)
     }
 
+    /// Whether the statement's `date_part` would hide values that a call repeats for the other.
+    fn hides_values(&self) -> bool {
+        let are_all_filled = self.calls.iter().all(|call| call.fill.is_some());
+        let is_hidden = |call: &Call| {
+            let repeats = if call.other_measurement {
+                call.fill.is_some() || self.fill == "previous"
+            } else {
+                call.fill.is_some() && !are_all_filled
+            };
+            repeats && self.condition.is_some_and(|(text, _)| text.contains("date_part"))
+        };
+        self.calls.iter().any(is_hidden)
+    }
+
     /// The results of a call, by host and window. The last one before the range has the time
     /// [`BEFORE`].
     fn results(&self, call: &Call, points: &[Point]) -> BTreeMap<String, BTreeMap<i64, f64>> {
@@ -446,6 +460,11 @@ fn three_nodes_answer_the_additions_as_the_model_does() {
             if statement.is_refused() {
                 let error = try_ql(&client, &text).await.expect_err(&text);
                 assert!(error.contains("IGNORING cannot drop"), "{text}: {error}");
+                continue;
+            }
+            if statement.hides_values() {
+                let error = try_ql(&client, &text).await.expect_err(&text);
+                assert!(error.contains("would miss a value"), "{text}: {error}");
                 continue;
             }
 

@@ -14,7 +14,7 @@ mod rule;
 
 use std::{collections::BTreeMap, ops::Range, panic::catch_unwind, time::Duration};
 
-use quorate_client::{Client, Level, LineOptions, WriteOptions};
+use quorate_client::{Client, Level, LineOptions, PolicyOptions, WriteOptions};
 use quorate_influxql::{Engine, Limits, admin::ContinuousQuery};
 use quorate_node::disk::Keep;
 use quorate_tests::harness::{
@@ -341,10 +341,19 @@ impl World {
         self.focus = Some(key);
     }
 
+    /// Uses the client's own call, because a statement refuses to make the retention too short for
+    /// the query `running`. With 0 seconds, points are kept forever.
+    async fn set_retention(&mut self, seconds: u64) {
+        self.tell(&format!("the retention becomes {seconds} s"));
+        let retention = Some(Duration::from_secs(seconds));
+        let options = PolicyOptions { retention, ..PolicyOptions::default() };
+        self.scene.client.admin().alter_policy("metrics", "raw", &options).await.unwrap();
+    }
+
     async fn change_retention(&mut self) {
-        let alter = |duration| format!("ALTER RETENTION POLICY raw ON metrics DURATION {duration}");
         if self.dice.below(3) > 0 {
-            self.run("metrics", &alter("2h")).await;
+            self.set_retention(2 * HOUR).await;
+            self.model.has_expired = true;
             self.model.lose(&SOURCES, &(0..self.origin - HOUR), self.origin);
             wait_for("expiry", MINUTE, async || {
                 let found = self.read("metrics").await?;
@@ -353,7 +362,9 @@ impl World {
             .await;
             pass(3).await;
         }
-        self.run("metrics", &alter(self.dice.one(&["7d", "30d", "INF"]).unwrap())).await;
+
+        let days = self.dice.one(&[7, 30, 0]).unwrap();
+        self.set_retention(days * 24 * HOUR).await;
         self.focus = Some((SOURCES[0], self.old));
     }
 

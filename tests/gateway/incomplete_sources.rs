@@ -4,6 +4,10 @@
 //! Invariant: from a source that may be incomplete, a result is written only where the target has
 //! none, and none was deleted.
 
+use std::time::Duration;
+
+use quorate_client::PolicyOptions;
+use quorate_influxql::{Engine, Limits, admin::ContinuousQuery};
 use quorate_tests::harness::{
     limit::simulated,
     observe::{create_database, wait_until},
@@ -83,6 +87,97 @@ fn resample_leaves_a_result_alone_while_its_source_expires() {
         scene.becomes(RESULTS, "24").await;
         expire_half_of_it(&scene).await;
         scene.stays(RESULTS, "24").await;
+        scene.finish().await;
+    });
+}
+
+/// Stores a query as an import does, which refuses none for its results.
+async fn import(scene: &Scene, text: &str) {
+    let engine = Engine::new(scene.client.clone(), Limits::default());
+    let query = ContinuousQuery::parse(text).unwrap();
+    let now = scene.now().cast_signed() * 1_000_000_000;
+    engine.create_continuous_query(&query, now, None).await.unwrap();
+}
+
+#[test]
+fn a_window_that_outlasts_the_retention_follows_a_source_that_has_lost_nothing_yet() {
+    simulated(async {
+        let scene = Scene::start(6253).await;
+        scene.ql(RAW).await;
+        let offset = (scene.now() / HOUR - 100 * 24) % (200 * 24);
+        let text = format!(
+            "CREATE CONTINUOUS QUERY c ON metrics RESAMPLE EVERY 10s BEGIN \
+             SELECT sum(v) AS v INTO long.sums FROM raw.m GROUP BY time(200d, {offset}h) END"
+        );
+        import(&scene, &text).await;
+
+        for (value, total) in [(1, "1"), (2, "3")] {
+            scene.put("raw", &format!("m,h={value} v={value}i {}", scene.now())).await;
+            scene.becomes(RESULTS, total).await;
+        }
+        scene.finish().await;
+    });
+}
+
+#[test]
+fn a_query_that_cannot_be_right_is_refused_unless_it_is_stored() {
+    simulated(async {
+        let scene = Scene::start(6251).await;
+        scene.ql(RAW).await;
+
+        for (name, select, advice) in [
+            (
+                "year",
+                "SELECT sum(v) INTO long.a FROM raw.m GROUP BY time(1y)",
+                "Lengthen the policy",
+            ),
+            (
+                "flag",
+                "SELECT CASE WHEN sum(v) > 1 THEN 1 END INTO long.b FROM raw.m GROUP BY time(1h)",
+                "an ELSE",
+            ),
+        ] {
+            let text = format!("CREATE CONTINUOUS QUERY {name} ON metrics BEGIN {select} END");
+            let error = scene.values(&text).await.unwrap_err();
+            assert!(error.contains(advice), "{error}");
+
+            // An import stores it, and an application then repeats its statement.
+            import(&scene, &text).await;
+            scene.ql(&text).await;
+        }
+
+        // The query of years is partial already, and the others have enough.
+        scene.ql("ALTER RETENTION POLICY raw ON metrics DURATION 7d").await;
+        scene.finish().await;
+    });
+}
+
+#[test]
+fn an_open_window_keeps_its_result_once_its_first_points_have_expired() {
+    simulated(async {
+        let scene = Scene::start(6252).await;
+        scene.ql(RAW).await;
+        let start = (scene.now() / HOUR - 12) * HOUR;
+        scene.put("raw", &format!("m v=10i {start}\nm v=1i {}", scene.now())).await;
+        let offset = start / HOUR % 24;
+        scene
+            .ql(&format!(
+                "CREATE CONTINUOUS QUERY c ON metrics RESAMPLE EVERY 10s BEGIN \
+                 SELECT sum(v) AS v INTO long.sums FROM raw.m GROUP BY time(1d, {offset}h) END"
+            ))
+            .await;
+        scene.becomes(RESULTS, "11").await;
+
+        let error =
+            scene.values("ALTER RETENTION POLICY raw ON metrics DURATION 6h").await.unwrap_err();
+        assert!(error.contains("DROP CONTINUOUS QUERY c ON metrics"), "{error}");
+
+        // The client's own call knows no queries, and stands for an earlier release here.
+        let retention = Some(Duration::from_secs(6 * HOUR));
+        let shorter = PolicyOptions { retention, ..PolicyOptions::default() };
+        scene.client.admin().alter_policy("metrics", "raw", &shorter).await.unwrap();
+        scene.becomes("SELECT sum(v) FROM raw.m", "1").await;
+        scene.stays(RESULTS, "11").await;
         scene.finish().await;
     });
 }
@@ -205,14 +300,18 @@ fn restoring_the_source_leaves_the_results_in_another_database_alone() {
 }
 
 #[test]
-fn a_query_whose_windows_outlast_its_source_has_a_warning() {
+fn an_imported_query_whose_windows_outlast_its_source_has_a_warning() {
     simulated(async {
         let scene = Scene::start(6250).await;
         scene.ql("CREATE RETENTION POLICY twohours ON metrics DURATION 2h REPLICATION 1").await;
         for (name, window) in [("daily", "1d"), ("hourly", "1h")] {
             let select =
                 format!("SELECT sum(v) INTO long.{name} FROM twohours.m GROUP BY time({window})");
-            scene.create(name, &select).await;
+            import(
+                &scene,
+                &format!("CREATE CONTINUOUS QUERY {name} ON metrics BEGIN {select} END"),
+            )
+            .await;
         }
         let warns =
             async |name| scene.state(name).await["warnings"].to_string().contains("twohours");

@@ -89,7 +89,7 @@ impl CatalogDatabase {
             let measurement = String::from_utf8_lossy(measurement);
             options.emit(Event::Warning(&format!(
                 "in database {name:?}, policy {policy:?}, measurement {measurement:?}, {key:?} is \
-                 both a tag and a field; queries mean the field unless they say {key:?}::tag"
+                 both a tag and a field; in rows with the field, queries need {key:?}::tag for the tag"
             )));
         }
 

@@ -13,7 +13,7 @@ mod users;
 use quorate_client::{Client, Code, admin::Change};
 use quorate_protocol::{boxed, definition::Edit, id::ShardId, shell};
 
-pub use self::statistics::Statistic;
+pub use self::{continuous::check_retention_for_queries, statistics::Statistic};
 use crate::{
     Command, Loss,
     admin::{Admin, DestinationUrl, SubscriptionName},

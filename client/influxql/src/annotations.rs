@@ -4,7 +4,9 @@
 //!
 //! Invariants: an annotation is a string. Remote read never turns a string into a metric, even in
 //! older gateways that do not know annotations. A function call on a wildcard or a pattern skips
-//! annotations, but raw rows include them, so that copies keep them.
+//! annotations and the bits of samples, but raw rows include them, so that copies keep them.
+
+use quorate_protocol::schema::FieldType;
 
 /// An annotation that is stored as a string field with a fixed value.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +39,13 @@ pub fn is_additive(field: &str) -> bool {
     matches!(field, "gauge" | "count" | "sum") || field.parse::<f64>().is_ok()
 }
 
-/// Whether a string field with this name is an annotation.
-pub(crate) fn is_annotation(field: &str) -> bool {
-    field == DELTA.field || field == STALE.field
+/// Whether a field is an annotation, or has the bits of samples.
+pub(crate) fn is_annotation(field: &[u8], kind: FieldType) -> bool {
+    let is_text = field == DELTA.field.as_bytes() || field == STALE.field.as_bytes();
+    (is_text && kind == FieldType::String) || is_sample_bits(field, kind)
+}
+
+/// Whether a field is [`SAMPLE_BITS`], whose integers a reader must not take for samples.
+pub(crate) fn is_sample_bits(field: &[u8], kind: FieldType) -> bool {
+    field == SAMPLE_BITS.as_bytes() && kind == FieldType::Integer
 }

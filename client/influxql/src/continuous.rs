@@ -288,21 +288,35 @@ impl Query {
         if let Some(why) = self.schedule.empty_column_reason() {
             return Some(format!("a column gets no results, because {why}"));
         }
-        let needed = self.schedule.max_wait_for_final_run();
-        self.sources().find_map(|place| {
-            let (_, policy) = find(map, place)?;
-            let kept = Duration::from_nanos(policy.duration);
-            (policy.duration > 0 && kept < needed).then(|| {
-                format!(
-                    "the source policy {:?} keeps points for {}, but the query needs them for {}, \
-                     so its results are partial. Lengthen the policy with ALTER RETENTION POLICY, \
-                     or read the results of a query with shorter windows",
-                    policy.name,
-                    short(kept),
-                    short(needed),
-                )
-            })
-        })
+        self.why_partial(map)
+    }
+
+    /// Whether points with this retention, in ns, expire before their last run reads them.
+    pub(crate) fn outlasts(&self, retention_ns: u64) -> bool {
+        retention_ns > 0
+            && Duration::from_nanos(retention_ns) < self.schedule.max_wait_for_final_run()
+    }
+
+    /// Names a source that keeps its points too briefly, if there is one, and says what to do.
+    pub(crate) fn why_partial(&self, map: &ClusterMap) -> Option<String> {
+        let mut sources = self.sources().filter_map(|place| find(map, place));
+        let (_, policy) = sources.find(|(_, policy)| self.outlasts(policy.duration))?;
+        Some(format!(
+            "the source policy {:?} keeps points for {}, but the query needs them for {}, or its \
+             results are partial. Lengthen the policy with ALTER RETENTION POLICY, or read the \
+             results of a query with shorter windows",
+            policy.name,
+            short(Duration::from_nanos(policy.duration)),
+            short(self.schedule.max_wait_for_final_run()),
+        ))
+    }
+
+    /// The start of the first window that begins within the shard groups of all sources. An earlier
+    /// window may have lost a group to expiry.
+    fn first_stored_window(&self, map: &ClusterMap) -> i64 {
+        let oldest = self.sources().filter_map(|place| find(map, place)?.1.groups.first());
+        let start = oldest.map(|group| group.start).max();
+        start.map_or(i64::MIN, |start| self.schedule.window(start.saturating_sub(1)).end)
     }
 
     /// The start of the first window for which the source has a shard group, or `from` if that is

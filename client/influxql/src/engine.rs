@@ -10,7 +10,7 @@ mod policy_measurements;
 use std::{fmt, sync::Arc, time::SystemTime};
 
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
-use quorate_client::{Client, ClusterMap, Level, admin::Definitions};
+use quorate_client::{Advice, Client, ClusterMap, Code, Level, admin::Definitions};
 use quorate_protocol::{boxed, point::time::unix_ns};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
@@ -480,9 +480,11 @@ impl Engine {
                     show::run(Arc::clone(&source), Arc::clone(&show), context.clone(), budget)
                 })
             }
-            Statement::ShowDatabases => only(catalog::databases(&*self.map().await?, &context)),
+            Statement::ShowDatabases => {
+                only(catalog::databases(&*self.map_to_list(context.level).await?, &context))
+            }
             Statement::ShowPolicies { database } => {
-                let map = self.map().await?;
+                let map = self.map_to_list(context.level).await?;
                 let mut known = Definitions::default();
                 if let Some(client) = &self.client
                     && map.active_nodes().count() < manage::DEFAULT_COPIES as usize
@@ -517,11 +519,22 @@ impl Engine {
         self.client.as_ref()?.note_wait("the cluster to carry out the statement")
     }
 
-    async fn map(&self) -> Result<Arc<ClusterMap>, Error> {
-        match &self.client {
-            Some(client) => manage::fresh_map(client).await,
-            None => Ok(self.source.map()),
+    /// Returns the map for a list of metadata. Except at level one, a majority has confirmed it, so
+    /// that the list has every change that was complete before.
+    pub(crate) async fn map_to_list(&self, level: Level) -> Result<Arc<ClusterMap>, Error> {
+        let Some(client) = &self.client else { return Ok(self.source.map()) };
+        if matches!(level, Level::Any | Level::One) {
+            return manage::fresh_map(client).await;
         }
+
+        client.confirm(level).await.map_err(|error| match error {
+            Error::Cluster(quorate_client::Error::Refused { code: Code::Unavailable, detail }) => {
+                let detail = Advice::attach(&detail, [Advice::ReadOneReplica]);
+                quorate_client::Error::Refused { code: Code::Unavailable, detail }.into()
+            }
+            other => other,
+        })?;
+        Ok(client.map())
     }
 
     pub(crate) fn cluster(&self) -> Result<&Client, Error> {

@@ -30,7 +30,8 @@ pub const LIMITS_SOURCE: &str = include_str!("limits.rs");
 pub struct Limits {
     /// How many windows `GROUP BY time()` may make of a query's time range. Default 1,000,000. A
     /// query with `fill(none)` may span a thousand times more, because its empty windows cost
-    /// nothing.
+    /// nothing. Without a start, the windows count from the first point of each series, and with
+    /// `LIMIT` only up to that.
     pub max_windows: u64,
     /// How many series a query may read from one measurement, and how many it may return. Default
     /// 1,000,000.

@@ -266,6 +266,10 @@ async fn alter_policy(
     let policy = source::policy(source::database(&map, Some(database))?, Some(&change.name))?;
     shortening::check(client, database, policy, change, short_retentions, in_minutes).await?;
 
+    if let Some(retention_ns) = shortening::shorter_retention(policy, &change.options) {
+        crate::check_retention_for_queries(client, policy, retention_ns).await?;
+    }
+
     let options = replication_factor(&change.options);
     if options != PolicyOptions::default() {
         client.admin().alter_policy(database, &policy.name, &options).await?;

@@ -47,6 +47,7 @@ mod ranking;
 mod resolve;
 mod scope;
 mod seed;
+mod shared_names;
 mod shift;
 mod tables;
 mod tags;

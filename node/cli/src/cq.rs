@@ -10,8 +10,8 @@ use serde_json::Value;
 
 use self::backfill::BackfillArgs;
 use crate::{
-    connect::ConnectFlags, fail::Fail, output::Output, table::Table, tell, tell_with_help,
-    time::format_duration,
+    connect::ConnectFlags, fail::Fail, listing::ListLevel, output::Output, table::Table, tell,
+    tell_with_help, time::format_duration,
 };
 
 const NO_RUNNER: &str = "no gateway runs continuous queries; see 'quorate status'";
@@ -24,14 +24,19 @@ const NO_RUNNER: &str = "no gateway runs continuous queries; see 'quorate status
 pub(crate) enum CqCommand {
     /// List the continuous queries with their lag and their last error
     #[command(visible_alias = "list")]
-    Ls(ConnectFlags),
+    Ls {
+        #[command(flatten)]
+        level: ListLevel,
+        #[command(flatten)]
+        connect: ConnectFlags,
+    },
     Backfill(BackfillArgs),
 }
 
 pub(crate) async fn run(command: CqCommand, env: Env) -> Result<(), Fail> {
     match command {
-        CqCommand::Ls(connect) => {
-            connect.with(&env, async |client| list(client, connect.json).await).await
+        CqCommand::Ls { level, connect } => {
+            connect.with(&env, async |client| list(client, &level, connect.json).await).await
         }
         CqCommand::Backfill(args) => {
             args.connect.with(&env, async |client| backfill::run(client, &args).await).await
@@ -39,7 +44,8 @@ pub(crate) async fn run(command: CqCommand, env: Env) -> Result<(), Fail> {
     }
 }
 
-async fn list(client: &Client, json: bool) -> Result<(), Fail> {
+async fn list(client: &Client, level: &ListLevel, json: bool) -> Result<(), Fail> {
+    level.confirm(client).await?;
     let known = client.admin().definitions().await?;
     let queries = quorate_status::continuous_queries(&known, &client.map());
     let mut out = Output::new();

@@ -18,6 +18,7 @@ use super::{
     connect::{ConnectFlags, database, map_with},
     deletion::{ReportedShardSizes, delete},
     fail::Fail,
+    listing::ListLevel,
     output::Output,
     rp::{self, retention::TypedRetention},
     table::{Table, WIDTH},
@@ -46,7 +47,12 @@ pub(crate) enum DbCommand {
     Create(CreateDatabaseArgs),
     /// List databases
     #[command(visible_alias = "list")]
-    Ls(ConnectFlags),
+    Ls {
+        #[command(flatten)]
+        level: ListLevel,
+        #[command(flatten)]
+        connect: ConnectFlags,
+    },
     /// Drop a database with everything in it
     Drop(DropDatabaseArgs),
 }
@@ -84,7 +90,7 @@ pub(crate) struct DropDatabaseArgs {
 pub(crate) async fn run(command: DbCommand, env: Env) -> Result<(), Fail> {
     match command {
         DbCommand::Create(create) => create_database(create, env).await,
-        DbCommand::Ls(connect) => list(connect, env).await,
+        DbCommand::Ls { level, connect } => list(&level, connect, env).await,
         DbCommand::Drop(drop) => drop_database(drop, env).await,
     }
 }
@@ -141,11 +147,12 @@ async fn drop_database(args: DropDatabaseArgs, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-async fn list(connect: ConnectFlags, env: Env) -> Result<(), Fail> {
-    let client = connect.open(&env).await?;
-    let growth = client.admin().growth().await;
-    let map = client.map();
-    client.close().await;
+async fn list(level: &ListLevel, connect: ConnectFlags, env: Env) -> Result<(), Fail> {
+    let read = connect.with(&env, async |client| {
+        level.confirm(client).await?;
+        Ok((client.admin().growth().await, client.map()))
+    });
+    let (growth, map) = read.await?;
 
     let mut out = Output::new();
     let header = ["name", "policy", "retention", "shard duration", ">replication", ">shards"];

@@ -31,6 +31,7 @@ mod http;
 mod import;
 #[doc(hidden)]
 pub mod in_process;
+mod listing;
 mod manual;
 mod memory;
 mod node;
@@ -322,7 +323,7 @@ mod tests {
         assert!(checked >= 7, "only {checked} commands have 'ls'");
 
         let cli = CommandLine::try_parse_from(["quorate", "db", "list"]).unwrap();
-        assert!(matches!(cli.command, TopLevelCommand::Db(db::DbCommand::Ls(_))));
+        assert!(matches!(cli.command, TopLevelCommand::Db(db::DbCommand::Ls { .. })));
     }
 
     #[test]

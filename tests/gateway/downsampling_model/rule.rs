@@ -60,6 +60,8 @@ pub struct Model {
     used: Vec<Range<u64>>,
     /// A restored result of the open window, which stays if it was written during the backup.
     restored_total: Option<i64>,
+    /// Whether points of the open window may have expired.
+    pub has_expired: bool,
 }
 
 fn measurement_of(key: &Key) -> &'static str {
@@ -298,13 +300,13 @@ impl Model {
                 format!("{:?} at {time} is {found:?}; the model has {cell:?}, and the source gives {source:?}", key.0)
             })
         });
-        // The open window follows its source, whatever that has lost. An empty one keeps its
-        // result.
+        // The open window follows its source, whatever that has lost. It may keep its result if it
+        // is empty, or if points have expired.
         let points = self.points.iter().filter(|(point, _)| measurement_of(point) == "mem");
         let sum = points.map(|(_, value)| Some(*value)).fold(None, add);
         let total = running_total(found);
-        let is_right =
-            sum.is_none() || total == sum || (total.is_some() && total == self.restored_total);
+        let may_stay = self.has_expired || total == self.restored_total;
+        let is_right = sum.is_none() || total == sum || (total.is_some() && may_stay);
         let open = (!is_right).then(|| format!("the running total is {total:?}, and not {sum:?}"));
         lines.chain(open).collect()
     }

@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
+use quorate_client::{Client, admin::Policy};
 use quorate_protocol::{boxed, change::Change, definition::Edit, id::Version, map::ClusterMap};
 
 use super::{edit_definitions, stale_flags};
 use crate::{
-    Bound, Command, Owner, Schedule,
+    Bound, Command, Name, Owner, Schedule,
     admin::{Admin, ContinuousQuery},
     ast::{Input, Measurement, Select, Statement},
     continuous,
@@ -18,6 +19,7 @@ use crate::{
     error::Error,
     manage::fresh_map,
     parse_commands, plan, source,
+    syntax::duration::short,
 };
 
 impl ContinuousQuery {
@@ -72,16 +74,17 @@ impl ContinuousQuery {
         Ok(())
     }
 
-    /// Warns if the query will give partial results, because its source keeps points too briefly.
+    /// Warns if the query gives partial results, because its source keeps points too briefly, or
+    /// because a column never gets any.
     #[must_use]
     pub fn warning(&self, map: &ClusterMap) -> Option<String> {
         continuous::Query::of(&self.resolved(map).ok()?, 0).ok()?.warning(map)
     }
 
-    /// Returns the warnings for the author of a new query, as one text.
-    pub(crate) fn warning_at_creation(&self, map: &ClusterMap) -> Option<String> {
-        let all = [self.warning(map), stale_flags::warning(&self.select)];
-        all.into_iter().flatten().reduce(|one, other| format!("{one}. Also, {other}"))
+    /// Returns why the results of the query cannot be right, if they cannot.
+    fn why_wrong(&self, map: &ClusterMap) -> Option<String> {
+        let partial = continuous::Query::of(self, 0).ok()?.why_partial(map);
+        partial.or_else(|| stale_flags::reason(&self.select))
     }
 
     /// Returns a copy of the query in which every database and policy is named explicitly. Fails if
@@ -99,16 +102,58 @@ impl ContinuousQuery {
     }
 }
 
+/// Refuses to shorten a policy's retention to `retention_ns` if a continuous query would then lose
+/// points before it has read them for the last time.
+#[doc(hidden)]
+pub async fn check_retention_for_queries(
+    client: &Client,
+    policy: &Policy,
+    retention_ns: u64,
+) -> Result<(), Error> {
+    let known = client.admin().definitions().await?;
+    let map = client.map();
+
+    for stored in known.queries() {
+        let Ok(query) = continuous::Query::parse(&stored.text) else { continue };
+        let mut sources = query.sources().filter_map(|place| continuous::find(&map, place));
+        if sources.any(|(_, source)| source.id == policy.id)
+            && query.outlasts(retention_ns)
+            && !query.outlasts(policy.duration)
+        {
+            let name = Name(&stored.name);
+            let database = Name(query.database());
+            let needed = short(query.schedule.max_wait_for_final_run());
+            return Err(Error::statement(format!(
+                "the continuous query {name} needs the points of policy {:?} for {needed}, so its \
+                 results would be partial. Keep them for at least {needed}, or first run DROP \
+                 CONTINUOUS QUERY {name} ON {database}",
+                policy.name
+            )));
+        }
+    }
+    Ok(())
+}
+
 impl Engine {
     pub(super) async fn create_query(
         &self,
         query: &ContinuousQuery,
         context: &Context,
     ) -> Result<(), Error> {
+        // Only a new query is refused, because scripts create their queries at every start.
+        let map = fresh_map(self.cluster()?).await?;
+        let resolved = query.resolved(&map)?;
+        if let Some(why) = resolved.why_wrong(&map)
+            && !self.runs_already(&resolved).await?
+        {
+            return Err(Error::Statement(why));
+        }
+
         self.create_for(context.owner.as_ref(), query, context.now, None).await
     }
 
-    /// Creates a continuous query at the time `now`.
+    /// Creates a continuous query at the time `now`. Unlike the statement, this also takes a query
+    /// whose source keeps points too briefly, so that an import leaves no query behind.
     ///
     /// With `from`, the query also computes all past windows from that time on, and never writes an
     /// earlier window. It then also treats the results of any earlier query with the same text as

@@ -19,7 +19,6 @@ use crate::{
     admin::{List, privilege},
     engine::{Context, Engine},
     error::Error,
-    manage::fresh_map,
     owner::Owner,
     result::{Chunk, DESTINATIONS},
     show::catalog::{list, texts},
@@ -42,9 +41,11 @@ impl Engine {
             _ => {}
         }
 
+        // The definitions are at least as new as the client's map.
         let client = self.cluster()?;
+        self.map_to_list(context.level).await?;
         let known = client.admin().definitions().await?;
-        let map = fresh_map(client).await?;
+        let map = client.map();
         let databases = map.databases.iter().filter(|database| (context.visible)(&database.name));
 
         Ok(match wanted {

@@ -17,7 +17,7 @@ use quorate_protocol::{
     deletion::{Deletion, Deletions, Reach},
     hlc::MAX_CLOCK_SKEW_NS,
     id::{DeletionId, MetaIndex, PolicyId, Version},
-    map::ClusterMap,
+    map::{ClusterMap, DeleteReason},
     point::key::SeriesName,
     select::{Condition, Matcher},
 };
@@ -60,6 +60,9 @@ pub(super) struct WindowLosses<'a> {
     /// The time before which the run has read nothing, if its look-back was cut.
     floor: Option<i64>,
     expiry: Option<SourceExpiry>,
+    /// No shard group of the source has expired since a result with this or a higher version was
+    /// written.
+    unexpired_from: Version,
 }
 
 /// Describes the expiry of source points, for a query with a look-back.
@@ -74,28 +77,15 @@ struct SourceExpiry {
 
 impl SourceExpiry {
     /// Returns `None` if no source policy has a limited duration.
-    fn of(
-        query: &Query,
-        map: &ClusterMap,
-        PresentTimes { now, defined, .. }: PresentTimes,
-    ) -> Option<Self> {
+    fn of(query: &Query, map: &ClusterMap, present: PresentTimes) -> Option<Self> {
         let policies: Vec<_> =
             query.sources().filter_map(|place| Some(find(map, place)?.1)).collect();
         let kept =
             policies.iter().map(|policy| policy.duration).filter(|duration| *duration > 0).min()?;
-        let deleted_at = policies
-            .iter()
-            .flat_map(|policy| &policy.deleted)
-            .map(|tombstone| signed(tombstone.at_ns));
-        // Add a margin, because a version may be ahead of the clocks. Also start no earlier than
-        // the query's definition, because a restored policy does not list what it lost before the
-        // backup.
-        let lost = deleted_at.fold(now.saturating_sub(TOMBSTONE_LISTED_NS), i64::max);
-        let quiet = lost
-            .saturating_add_unsigned(MAX_CLOCK_SKEW_NS)
-            .max(defined.saturating_sub(1 << MARK_BITS));
-        let lossless_from = Version(quiet.max(0).unsigned_abs());
-        Some(Self { expired_before: now.saturating_sub_unsigned(kept), lossless_from })
+        let tombstones = policies.iter().flat_map(|policy| &policy.deleted);
+        let lossless_from =
+            present.first_version_after(tombstones.map(|tombstone| tombstone.at_ns));
+        Some(Self { expired_before: present.now.saturating_sub_unsigned(kept), lossless_from })
     }
 }
 
@@ -117,6 +107,20 @@ pub(super) struct PresentTimes {
 }
 
 impl PresentTimes {
+    /// Returns a version above those of all results that were written before a shard group was
+    /// deleted. `deleted_at` has the times of the deletions that the cluster map still lists.
+    fn first_version_after(self, deleted_at: impl Iterator<Item = u64>) -> Version {
+        // Add a margin, because a version may be ahead of the clocks. Also start no earlier than
+        // the query's definition, because a restored policy does not list what it lost before the
+        // backup.
+        let lost =
+            deleted_at.map(signed).fold(self.now.saturating_sub(TOMBSTONE_LISTED_NS), i64::max);
+        let quiet = lost
+            .saturating_add_unsigned(MAX_CLOCK_SKEW_NS)
+            .max(self.defined.saturating_sub(1 << MARK_BITS));
+        Version(quiet.max(0).unsigned_abs())
+    }
+
     /// Returns when a deletion was made. A deletion dated in the future was made before the clock
     /// was set back. That ends a lease, so the deletion counts as made at `resumed`.
     fn made_at(self, deletion: &Deletion) -> i64 {
@@ -203,6 +207,16 @@ impl<'a> WindowLosses<'a> {
             .has_fill_lookback()
             .then(|| SourceExpiry::of(query, map, present))
             .flatten();
+
+        let sources = query.sources().filter_map(|place| find(map, place));
+        let tombstones = sources.flat_map(|(_, policy)| &policy.deleted);
+        let expired = tombstones.filter(|tombstone| tombstone.reason == DeleteReason::Expired);
+        // A query that was only created again still sees what its source has lost.
+        let is_restored = history.restores().next().is_some();
+        let defined = if is_restored { present.defined } else { i64::MIN };
+        let unexpired_from = PresentTimes { defined, ..present }
+            .first_version_after(expired.map(|tombstone| tombstone.at_ns));
+
         Some(Self {
             query,
             history,
@@ -214,6 +228,7 @@ impl<'a> WindowLosses<'a> {
             ignores_drops,
             floor: None,
             expiry,
+            unexpired_from,
         })
     }
 
@@ -307,6 +322,15 @@ impl SeriesLosses<'_> {
     /// Whether the source of a window may have lost points without a deletion record.
     fn has_unrecorded_loss(&self, window: &Range<i64>, stored: Version) -> bool {
         let WindowLosses { query, history, purpose, present, expiry, .. } = self.all;
+
+        // An open window follows its source, until points expire that its result may include.
+        let has_result = stored != Version::default();
+        if matches!(purpose, Purpose::Punctual(open) if window.start >= *open)
+            && (!has_result || stored >= self.all.unexpired_from)
+        {
+            return false;
+        }
+
         let own = query.schedule.source_range(window.clone(), false);
         let all = self.source_range(window);
         let read = match expiry {

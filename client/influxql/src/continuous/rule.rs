@@ -44,8 +44,9 @@ pub enum Purpose {
     /// InfluxDB does.
     ///
     /// The field is the start of the window that was still open at the previous run. Windows from
-    /// that time on are overwritten even if their source has lost points. Older windows are
-    /// overwritten only if their source is complete.
+    /// that time on are overwritten even if their source has lost points, unless those have
+    /// expired since the stored result was written. Older windows are overwritten only if their
+    /// source is complete.
     Punctual(i64),
     /// A scheduled run that was missed and now executes late, for the first time.
     Missed,

@@ -162,6 +162,16 @@ impl WindowFiller {
             return Ok(RowFrame::default());
         }
 
+        // Fail at once if the group cannot be completed, instead of after a million empty rows.
+        let oldest = if position.descending { frame.times.last() } else { frame.times.first() };
+        if let Some(length) = fill_step.unbounded_length
+            && let Some(oldest) = oldest.filter(|oldest| **oldest < fill_step.latest)
+        {
+            budget
+                .limits()
+                .check(Limit::Windows, fill_step.latest.abs_diff(*oldest) / length + 1)?;
+        }
+
         if !frame.is_empty() {
             let needed = self.returned_rows.saturating_sub(1);
             self.rows = self.rows.slice(needed..self.rows.len());

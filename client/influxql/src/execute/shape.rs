@@ -35,8 +35,11 @@ pub(super) async fn stored(
 ) -> Result<RowFrame, Error> {
     let mut frame = columns(shape, key, rows);
     if shape.filter.is_some() {
-        frame = rows_with_fields(shape, apply_filter(shape, frame, budget).await?);
+        frame = rows_with_fields(shape, frame);
     }
+    fall_back_to_tags(shape, key, &mut frame);
+    frame = apply_filter(shape, frame, budget).await?;
+
     let slots = frame.columns.iter_mut().zip(&shape.slots);
     slots
         .filter(|(_, slot)| matches!(slot, ColumnSlot::Field(..)))
@@ -51,9 +54,33 @@ fn rows_with_fields(shape: &RowShape, frame: RowFrame) -> RowFrame {
         .columns
         .iter()
         .zip(&shape.slots)
+        .take(shape.kept)
         .filter(|(_, slot)| matches!(slot, ColumnSlot::Field(..)));
     fields.for_each(|(column, _)| exists.union(&column.present));
     if exists.is_all() { frame } else { frame.take(&exists.runs().flatten().collect::<Vec<_>>()) }
+}
+
+/// Gives the rows that lack a field the series' tag of the same name, where the shape asks for it.
+fn fall_back_to_tags(shape: &RowShape, key: &Bytes, frame: &mut RowFrame) {
+    for (slot, name) in &shape.tag_fallbacks {
+        let column = &mut frame.columns[*slot];
+        if column.present.is_all() {
+            continue;
+        }
+        let Some(tag) = tag_value(key, name) else { continue };
+
+        let mut filled = Column::new(FieldType::String);
+        for row in 0..column.len() {
+            filled.push(column.value(row).or_else(|| Some(tag.clone())));
+        }
+        *column = filled;
+    }
+}
+
+/// The value of a tag in a series key, by the tag's escaped key.
+fn tag_value(key: &[u8], name: &[u8]) -> Option<Value> {
+    let (_, value) = tags_of(key).find(|(tag, _)| *tag == name)?;
+    Some(Value::String(unescape_tag(value).into()))
 }
 
 /// Builds the column of each slot from the rows and the key of one series.
@@ -78,10 +105,7 @@ fn columns(shape: &RowShape, key: &Bytes, rows: Rows) -> RowFrame {
             }
         }
         ColumnSlot::Tag(name, absent) => {
-            let found = tags_of(key).find(|(tag, _)| *tag == &name[..]);
-            let value = found
-                .map(|(_, value)| Value::String(unescape_tag(value).into()))
-                .or_else(|| absent.clone());
+            let value = tag_value(key, name).or_else(|| absent.clone());
             value.map_or_else(
                 || Column::nulls(FieldType::String, len),
                 |value| Column::constant(&value, len),

@@ -140,7 +140,7 @@ impl StageOperator {
             series,
         } = stage;
         if let Some(message) = message {
-            execution.messages.put(message.to_owned());
+            execution.messages.put(message);
         }
         let call_matches = CallMatchTracker::new(&clauses, &pipelines);
         let unbound_expressions = reads_tags.then(|| (Arc::clone(&columns), dimensions));

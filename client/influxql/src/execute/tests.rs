@@ -26,8 +26,10 @@ mod household;
 mod months;
 mod seeds;
 mod shared_chunks;
+mod shared_names;
 mod shortcuts;
 mod units;
+mod window_limit;
 
 const SECOND: i64 = 1_000_000_000;
 

@@ -28,7 +28,7 @@ impl Command {
     #[must_use]
     pub fn warning(&self, map: &ClusterMap) -> Option<String> {
         match self {
-            Self::Admin(Admin::CreateQuery(query)) => query.warning_at_creation(map),
+            Self::Admin(Admin::CreateQuery(query)) => query.warning(map),
             Self::Statement(Statement::Manage(statement)) => warning(statement, map),
             _ => None,
         }

@@ -130,7 +130,8 @@ impl SelectPlan {
             .filter(|fill| *fill != FillStrategy::Linear)
             .unwrap_or(FillStrategy::Null);
         let columns = Arc::clone(&self.outputs.expressions);
-        let message = self.why_no_rows().filter(|_| demand.is_explained);
+        let message = self.why_no_rows().map(str::to_owned).or_else(|| self.why_one_group());
+        let message = message.filter(|_| demand.is_explained);
         let dimensions = demand.dimensions;
         let rows = self.rows;
         Ok(SelectStage {
@@ -294,8 +295,7 @@ impl SelectPlan {
             let shown = variables.iter().filter(|_| call.monthly.is_none());
             let roles = [call.role()].into_iter().chain(shown.map(|variable| variable.role));
             let kinds = roles.map(NameRole::kind).collect();
-            let doubt =
-                reading.rows.and_then(|rows| rows.doubt(call.aggregate, &demand.dimensions));
+            let doubt = self.check_clauses(call, &demand.dimensions)?;
             let facts =
                 call.facts(source.as_ref(), doubt).filter(|_| demand.is_explained).map(Arc::new);
             let pipeline =
@@ -430,7 +430,10 @@ impl SelectPlan {
         let earliest = (times.start > i64::MIN).then(|| grid.bounds(times.start).0);
         let latest = grid.bounds(times.end.saturating_sub(1)).0;
         let needs_earliest = self.fill_floor.is_some();
-        Some(FillStep { fill, leading, earliest, latest, grid, needs_earliest })
+        let is_bounded = earliest.is_some() || self.rows.limit.is_some();
+        let unbounded_length =
+            self.windows.filter(|_| !is_bounded).map(|windows| windows.every.unsigned_abs());
+        Some(FillStep { fill, leading, earliest, latest, grid, needs_earliest, unbounded_length })
     }
 
     /// Whether a call has its own `fill(previous)`.

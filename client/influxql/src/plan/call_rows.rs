@@ -11,7 +11,6 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    absent,
     allowance::{NAME_BYTES, PlanningAllowance, SOURCE_COST},
     build::RowDemand,
     condition::WhereConjunct,
@@ -21,6 +20,7 @@ use super::{
     refuse,
     resolve::SelectPlan,
     scope::SelectScope,
+    shared_names,
     shift::TimeShift,
     time::{self, StatementClock, is_time},
 };
@@ -49,6 +49,8 @@ pub(super) struct CallRows {
     /// Whether `IGNORING` has dropped a condition of the statement.
     pub(super) drops_condition: bool,
     pub(super) fill: Option<CallFill>,
+    /// Whether the statement has an `integral()`, and `IGNORING` merges several series.
+    pub(super) merges_series: bool,
 }
 
 impl CallRows {
@@ -111,6 +113,7 @@ impl CallRows {
             ignored: IgnoredTags::new(clauses.ignored_tags()),
             drops_condition: false,
             fill: clauses.fill,
+            merges_series: false,
         })
     }
 
@@ -136,8 +139,21 @@ impl CallRows {
             self.scope = Some(other_scope(measurement, &self.ignored, statement, expansion)?);
         }
 
+        for tag in self.ignored.iter() {
+            statement.note_if_shared(tag, expansion)?;
+        }
+        let own_scope = match &mut self.scope {
+            Some(other) => {
+                shared_names::look_up(expansion.conditions, other, expansion)?;
+                other
+            }
+            None => &mut *statement,
+        };
+        shared_names::look_up(&self.conditions, own_scope, expansion)?;
+
         let allowance = expansion.allowance;
         let scope = self.scope.as_ref().unwrap_or(statement);
+        self.merges_series = self.finds_merged_series(scope, expansion)?;
         allowance
             .spend(expansion.conditions.iter().map(|conjunct| 1 + conjunct.bytes / 128).sum())?;
         allowance.hold(size_of_val(expansion.conditions))?;
@@ -146,7 +162,7 @@ impl CallRows {
         self.drops_condition = kept.len() < expansion.conditions.len();
 
         let all = kept.into_iter().chain(&self.conditions);
-        let resolved = all.map(|conjunct| absent::resolved(Arc::clone(conjunct), scope, allowance));
+        let resolved = all.map(|conjunct| scope.resolved(conjunct, allowance));
         self.conditions = resolved.collect::<Result<_, _>>()?;
         Ok(())
     }

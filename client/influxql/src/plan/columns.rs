@@ -37,11 +37,12 @@ pub(super) struct ExpandedColumns {
 
 impl ExpandedColumns {
     /// Expands the select list. `is_grouped` says which tags a wildcard leaves out, because
-    /// `GROUP BY` has them.
+    /// `GROUP BY` has them. With `are_exact`, a field of a wildcard never falls back to a tag.
     pub(super) fn new(
         fields: &[Field],
         scope: &SelectScope,
         is_grouped: impl Fn(&str) -> bool,
+        are_exact: bool,
         allowance: &PlanningAllowance,
     ) -> Result<Self, Error> {
         if fields.iter().all(|field| is_time_column(&field.expr)) {
@@ -53,7 +54,7 @@ impl ExpandedColumns {
             match (&field.expr, pattern_argument(&field.expr)) {
                 (expr, _) if is_time_column(expr) => columns.time.clone_from(&field.alias),
                 (pattern, _) if is_pattern(pattern) => {
-                    columns.add_names(pattern, scope, &is_grouped, allowance)?;
+                    columns.add_names(pattern, scope, &is_grouped, are_exact, allowance)?;
                 }
                 (_, Some((function, pattern))) => {
                     columns.add_calls(field, function, pattern, scope, allowance)?
@@ -119,6 +120,7 @@ impl ExpandedColumns {
         pattern: &Expr,
         scope: &SelectScope,
         is_grouped: &impl Fn(&str) -> bool,
+        are_exact: bool,
         allowance: &PlanningAllowance,
     ) -> Result<(), Error> {
         allowance.spend((scope.columns.len() + scope.tags.len()) / 4)?;
@@ -132,7 +134,15 @@ impl ExpandedColumns {
         }
         names.cold_sort();
         names.into_iter().try_for_each(|(name, role)| {
-            let cast = (role == NameRole::Tag).then_some(Cast::Tag);
+            let cast = match (role, pattern) {
+                (NameRole::Tag, _) => Some(Cast::Tag),
+                (_, Expr::Wildcard(None) | Expr::Regex(_))
+                    if !are_exact && scope.tags.contains(name) =>
+                {
+                    None
+                }
+                _ => Some(Cast::Field),
+            };
             self.push(
                 Field { expr: Expr::Name { name: name.clone(), cast }, alias: None },
                 allowance,
@@ -142,7 +152,7 @@ impl ExpandedColumns {
 
     /// Adds one call for each field that matches and has a type that the innermost function
     /// accepts. Annotations get no call, because a single one would change the columns, the times
-    /// or the types of every such statement.
+    /// or the values of every such statement.
     fn add_calls(
         &mut self,
         call: &Field,
@@ -159,8 +169,7 @@ impl ExpandedColumns {
         allowance.spend(scope.columns.len() / 4)?;
         let prefix = call.alias.clone().unwrap_or_else(|| name_of(&call.expr));
         for (name, role) in &scope.columns {
-            if matches!(role, NameRole::Field(kind) if takes(*kind))
-                && !(*role == NameRole::Field(FieldType::String) && is_annotation(name))
+            if matches!(role, NameRole::Field(kind) if takes(*kind) && !is_annotation(name.as_bytes(), *kind))
                 && matches(pattern, name, *role, allowance)?
             {
                 let expr = with_argument(&call.expr, name);

@@ -126,9 +126,18 @@ pub(super) fn pushed(
         Expr::Name { name, cast } => Some((Bytes::from(name.clone()), role(name, *cast)?)),
         _ => None,
     };
+    let is_no_field = |part: &Expr| matches!(part, Expr::Name { name, cast } if !matches!(role(name, *cast), Some(NameRole::Field(_))));
+
     match expr {
         Expr::And(operands) => all(operands).map(Condition::All),
         Expr::Or(operands) => all(operands).map(any),
+        // In this form, `shared_names` tests that a row lacks a field.
+        Expr::Binary { op: Operator::Equal, left, right }
+            if matches!((&**left, &**right), (Expr::Or(_), Expr::Boolean(false)))
+                && left.find(&is_no_field).is_none() =>
+        {
+            Some(!pushed(left, role)?)
+        }
         Expr::Binary { op, left, right } => match (subject(left), subject(right)) {
             // The nodes can compare two names only if both are tags.
             (Some((_, NameRole::Field(_))), Some(_)) | (Some(_), Some((_, NameRole::Field(_)))) => {

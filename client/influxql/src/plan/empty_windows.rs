@@ -57,7 +57,7 @@ impl SelectPlan {
 
         let Some(windows) = self.windows.filter(|_| self.has_aggregates()) else { return Ok(()) };
         let check = |plan: &Self, is_filled| {
-            windows.check(times, &plan.scope, is_filled, plan.budget.limits())
+            windows.check(times, plan.rows, is_filled, plan.budget.limits())
         };
 
         if departs_from_influxdb

@@ -22,6 +22,7 @@ use super::{
     scope::{NameRole, find},
 };
 use crate::{
+    annotations::is_sample_bits,
     ast::{Cast, Expr, Fill, Matcher, Select},
     error::Error,
 };
@@ -126,7 +127,8 @@ impl WildcardExpansion<'_> {
                     Expr::Regex(pattern) => allowance.matches(pattern, &field.name)?,
                     _ => true,
                 };
-                let is_number = !matches!(field.kind, FieldType::String | FieldType::Boolean);
+                let is_number = !matches!(field.kind, FieldType::String | FieldType::Boolean)
+                    && !is_sample_bits(&field.name, field.kind);
                 numbers += usize::from(is_matched && is_number);
             }
             if numbers < 2 {

@@ -1,7 +1,7 @@
 //! Plans `GROUP BY`: the time windows and the tags.
 //!
-//! Invariant: the limit on the number of windows is checked from the time range and the schema
-//! alone, before anything is read.
+//! Invariant: the limit on the number of windows counts only those that the answer can have. If the
+//! range has a start, it is checked before anything is read.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -15,10 +15,10 @@ use super::{
     lower::arity,
     refuse,
     scope::SelectScope,
-    time::{StatementClock, intersect, is_time},
+    time::{StatementClock, is_time},
 };
 use crate::{
-    ast::{Expr, Select},
+    ast::{Expr, Page, Select},
     error::{Error, Limit},
     limits::Limits,
 };
@@ -27,8 +27,6 @@ use crate::{
 /// times the limit on windows.
 const UNFILLED_WINDOW_FACTOR: u64 = 1_000;
 
-/// The shortest default duration of a shard group. A policy without groups is checked as if it had
-/// one group of this length.
 const HOUR_NANOS: i64 = 3_600_000_000_000;
 
 /// The windows of `GROUP BY time()`.
@@ -78,7 +76,7 @@ impl GroupByWindows {
             _ => None,
         });
         let inherited = outer.map(|outer| Self {
-            zone: clock.zone.or(outer.zone),
+            zone: select.zone.or(outer.zone),
             is_inherited: true,
             ..outer
         });
@@ -185,28 +183,25 @@ impl GroupByWindows {
         if inside > from && self.months.is_none() { inside } else { to }
     }
 
-    /// Refuses a range with too many windows. A range without a start begins at the earliest time
-    /// that can have data.
+    /// Refuses a range with too many windows, of which a series shows only `rows`. Without a start,
+    /// the windows of a series begin with its first point, so they are counted as they are filled.
     pub(super) fn check(
         self,
         times: &Range<i64>,
-        scope: &SelectScope,
+        rows: Page,
         is_filled: bool,
         limits: &Limits,
     ) -> Result<(), Error> {
-        let extent =
-            scope.extent.clone().unwrap_or(times.end.saturating_sub(HOUR_NANOS)..times.end);
-        let spanned = if is_filled { span(times, &extent) } else { intersect(times, &extent) };
-        if spanned.is_empty() {
+        if times.is_empty() || times.start == i64::MIN {
             return Ok(());
         }
+
         let grid = Grid::new(self.every.unsigned_abs(), self.offset);
-        let first = grid.bounds(spanned.start).0;
-        let windows = spanned.end.abs_diff(first).div_ceil(grid.every());
-        limits.check(
-            Limit::Windows,
-            if is_filled { windows } else { windows / UNFILLED_WINDOW_FACTOR },
-        )
+        let first = grid.bounds(times.start).0;
+        let all = times.end.abs_diff(first).div_ceil(grid.every());
+        let windows = if is_filled { all } else { all / UNFILLED_WINDOW_FACTOR };
+        let shown = rows.limit.map_or(usize::MAX, |limit| limit.saturating_add(rows.offset));
+        limits.check(Limit::Windows, windows.min(shown as u64))
     }
 }
 

@@ -37,6 +37,10 @@ impl IgnoredTags {
         self.0.contains(tag)
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(String::as_str)
+    }
+
     /// Returns the conditions of the statement that still hold for the call. `scope` is that of the
     /// statement.
     pub(super) fn kept_conditions<'a>(
@@ -44,7 +48,10 @@ impl IgnoredTags {
         expansion: &WildcardExpansion<'a>,
         scope: &SelectScope,
     ) -> Result<Vec<&'a Arc<WhereConjunct>>, Error> {
-        let is_field = |name: &str, cast| matches!(scope.role(name, cast), NameRole::Field(_));
+        let is_field = |name: &str, cast: Option<Cast>| {
+            let may_be_tag = cast.is_none() && scope.is_shared(name);
+            !may_be_tag && matches!(scope.role(name, cast), NameRole::Field(_))
+        };
         for name in &self.0 {
             if is_field(name, None) && !is_used_as_tag(name, expansion.select) {
                 refuse!(

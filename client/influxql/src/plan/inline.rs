@@ -128,16 +128,23 @@ impl SelectPlan {
                 return None;
             };
             let variable = self.outputs.variables.list.get(*input)?;
-            (variable.role == NameRole::Field(*kind)).then(|| variable.clone())
+            let is_plain = variable.role == NameRole::Field(*kind)
+                && is_null_without_field(variable, &self.outputs.variables.list);
+            is_plain.then(|| variable.clone())
         };
         shape.slots.iter().map(field).collect()
     }
 }
 
+/// Whether a variable is a field, and has no tag's value in the rows that the others bring.
+const fn is_null_without_field(variable: &ResolvedVariable, all: &[ResolvedVariable]) -> bool {
+    matches!(variable.role, NameRole::Field(_)) && (!variable.falls_back_to_tag || all.len() == 1)
+}
+
 /// Whether an expression is null in each row that has none of the fields which it reads.
 fn needs_field(expression: &ColumnExpression, variables: &[ResolvedVariable]) -> bool {
     match expression {
-        ColumnExpression::Column(input) => matches!(variables[*input].role, NameRole::Field(_)),
+        ColumnExpression::Column(input) => is_null_without_field(&variables[*input], variables),
         ColumnExpression::Binary(operator, left, right) if !operator.compares() => {
             needs_field(left, variables) || needs_field(right, variables)
         }

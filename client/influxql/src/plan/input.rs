@@ -196,7 +196,8 @@ impl BranchInput<'_> {
         let empty = Some(Value::String(Bytes::new()));
         let mut tested = |variable: &ResolvedVariable| slot(variable, empty.clone());
         let selector = self.shape(Vec::new(), &on_tags, plan, &mut tested)?;
-        let shape = self.shape(slots, &on_rows, plan, &mut tested)?;
+        let mut shape = self.shape(slots, &on_rows, plan, &mut tested)?;
+        shape.tag_fallbacks.extend(tag_fallbacks(self.variables, self.arguments.len()));
 
         // An empty list asks for all fields.
         if !fit_request(&fields) {
@@ -371,10 +372,21 @@ impl BranchInput<'_> {
         }));
         Ok(RowShape {
             slots,
+            tag_fallbacks: tag_fallbacks(&tested.list, kept).collect(),
             kept,
             filter: (!conjuncts.is_empty()).then(|| joined(conjuncts, false)),
         })
     }
+}
+
+/// Returns the slot and the escaped tag key of each variable that falls back to a tag. The slots of
+/// the variables begin at `first_slot`.
+fn tag_fallbacks(
+    variables: &[ResolvedVariable],
+    first_slot: usize,
+) -> impl Iterator<Item = (usize, Bytes)> {
+    let slots = (first_slot..).zip(variables).filter(|(_, variable)| variable.falls_back_to_tag);
+    slots.map(|(slot, variable)| (slot, escaped(&variable.name)))
 }
 
 /// Whether the names of these fields fit into a request. They count twice, because a pick repeats

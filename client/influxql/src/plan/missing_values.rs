@@ -1,4 +1,5 @@
-//! Gathers what a message needs to say why a statement has no rows, or why a call has no value.
+//! Gathers what a message needs to say why a statement has no rows or only one group, or why a call
+//! has no value.
 //!
 //! Invariant: nothing here changes a row of the answer.
 
@@ -16,7 +17,12 @@ use super::{
     time::is_time,
     tree::{CallFacts, CallSource},
 };
-use crate::{ast::Expr, error::Error, operator::ColumnExpression};
+use crate::{
+    ast::Expr,
+    error::Error,
+    operator::ColumnExpression,
+    syntax::{Name, shorten},
+};
 
 const ONLY_IGNORING: &str = "the statement has no series, because a call with IGNORING creates no \
     series by itself. Add a call without IGNORING, as in sum(kwh) / sum(kwh IGNORING room), or \
@@ -46,6 +52,17 @@ impl SelectPlan {
         let is_stored =
             self.scope.origins.iter().all(|origin| matches!(origin, RowOrigin::Stored(..)));
         (chooses && is_stored && !reads_field).then_some(ONLY_TAGS)
+    }
+
+    /// Returns a message if `GROUP BY` names a field, which divides no series.
+    pub(super) fn why_one_group(&self) -> Option<String> {
+        let scope = &self.scope;
+        let field = self.tags.iter().find(|name| scope.is_field(name) && !scope.is_shared(name))?;
+        let field = Name(field);
+        Some(shorten(format_args!(
+            "GROUP BY takes only tags, but {field} is a field, so the points of all its values are \
+             in one group. Choose one of its values with WHERE, or write it as a tag"
+        )))
     }
 
     /// Describes the measurement of a branch, if its calls have `FROM`.

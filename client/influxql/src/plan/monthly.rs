@@ -57,6 +57,7 @@ impl SelectScope {
     ) -> Result<Option<MonthlyColumn>, Error> {
         // No field can have this name.
         let points = ResolvedVariable {
+            falls_back_to_tag: false,
             name: format!("\n{column}"),
             role: NameRole::Field(FieldType::Integer),
         };

@@ -76,8 +76,16 @@ pub(super) struct OutputContext<'a> {
 
 impl OutputContext<'_> {
     /// Returns the value of a name that is the same in all rows of a group, if it is such a tag.
-    fn group_tag(&self, name: &String, cast: Option<Cast>) -> Option<ColumnExpression> {
-        if matches!(self.scope.role(name, cast), NameRole::Field(_)) {
+    /// `has_rows` says whether the statement selects stored rows, which may have a field of that
+    /// name.
+    fn group_tag(
+        &self,
+        name: &String,
+        cast: Option<Cast>,
+        has_rows: bool,
+    ) -> Option<ColumnExpression> {
+        let may_mean_field = has_rows || cast.is_some();
+        if may_mean_field && matches!(self.scope.role(name, cast), NameRole::Field(_)) {
             return None;
         }
         if self.tags.binary_search(name).is_ok() {
@@ -111,6 +119,8 @@ impl SelectOutputs {
             outputs.variables.push(key.clone());
         }
 
+        let has_rows = matches!(&outputs.calls[..], [only] if only.is_selector());
+
         // Lowers a name or a call to the input column that holds its values. `has_choice` says
         // whether the selected expression has `CASE` or `coalesce`.
         let mut leaf = |expr: &Expr, has_choice: bool| match expr {
@@ -139,7 +149,7 @@ impl SelectOutputs {
             Expr::Name { name, cast } => {
                 if has_choice
                     && !outputs.calls.is_empty()
-                    && let Some(tag) = context.group_tag(name, *cast)
+                    && let Some(tag) = context.group_tag(name, *cast, has_rows)
                 {
                     return Ok(tag);
                 }

@@ -1,6 +1,7 @@
 //! Checks a `SELECT` and its subqueries, and resolves their names, times and types.
 //!
 //! Invariant: a subquery inherits the range, the order and the windows of the statement around it.
+//! It inherits the zone only if it has an addition that reads the calendar.
 
 use std::{
     collections::BTreeSet,
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use chrono_tz::Tz;
 
 use super::{
-    PlanContext, absent,
+    PlanContext,
     allowance::{COLUMN_COST, NAME_BYTES, PlanningAllowance, SOURCE_COST},
     call::most_lookback,
     call_rows::CallRows,
@@ -27,7 +28,7 @@ use super::{
     ranking::{RankingCandidates, SeriesRanking},
     refuse,
     scope::{NameRole, SelectScope},
-    seed,
+    seed, shared_names,
     time::{self, ALWAYS, StatementClock, intersect},
 };
 use crate::{
@@ -92,6 +93,10 @@ struct InheritedSettings<'a> {
     is_subquery: bool,
     /// Whether the outermost statement is a run of a continuous query.
     is_continuous: bool,
+    /// Whether the outermost statement has `INTO`.
+    is_stored: bool,
+    /// The zone of the nearest enclosing statement that has `tz()`.
+    zone: Option<Tz>,
     windows: Option<GroupByWindows>,
     descending: bool,
     allowance: &'a PlanningAllowance,
@@ -116,6 +121,8 @@ impl SelectPlan {
             reach: ALWAYS,
             is_subquery: false,
             is_continuous: select.is_continuous,
+            is_stored: select.into.is_some(),
+            zone: None,
             windows: None,
             descending,
             allowance: &allowance,
@@ -157,7 +164,9 @@ impl SelectPlan {
             );
         }
 
-        let clock = StatementClock { now: setting.now, zone: select.zone };
+        // InfluxDB keeps a subquery in UTC, and dashboards rely on that.
+        let zone = select.zone.or(outer.zone.filter(|_| select.reads_calendar()));
+        let clock = StatementClock { now: setting.now, zone };
 
         outer.allowance.hold(
             size_of::<Self>() + select.condition.as_ref().map_or(0, WhereConjunct::most_bytes),
@@ -193,6 +202,7 @@ impl SelectPlan {
             times: intersect(&times, &outer.times),
             reach,
             is_subquery: true,
+            zone: select.zone.or(outer.zone),
             windows,
             ..*outer
         };
@@ -205,20 +215,27 @@ impl SelectPlan {
             allowance: outer.allowance,
             lookups,
         };
-        let scope = Self::scope(&mut expansion, &inherited, &mut call_rows)?;
-        let resolved = |conjunct| absent::resolved(conjunct, &scope, outer.allowance);
-        let conditions = conditions.into_iter().map(resolved).collect::<Result<Vec<_>, _>>()?;
+        let mut scope = Self::scope(&mut expansion, &inherited, &mut call_rows)?;
 
         let tags = grouping::tags(&select.group_by, &scope, outer.allowance)?;
+        for tag in &tags {
+            scope.note_if_shared(tag, &mut expansion)?;
+        }
+
+        let resolved = conditions.iter().map(|conjunct| scope.resolved(conjunct, outer.allowance));
+        let conditions = resolved.collect::<Result<Vec<_>, _>>()?;
 
         let groups_all = select.group_by.iter().any(is_pattern);
         let is_grouped = |tag: &str| {
             groups_all || tags.binary_search_by(|known| known.as_str().cmp(tag)).is_ok()
         };
-        let columns = ExpandedColumns::new(&select.fields, &scope, is_grouped, outer.allowance)?;
+        // An answer and a copy show a field apart from the tag of its name. An outer statement
+        // refers to both by that name.
+        let are_exact = !outer.is_subquery || outer.is_stored;
+        let columns =
+            ExpandedColumns::new(&select.fields, &scope, is_grouped, are_exact, outer.allowance)?;
         outer.allowance.spend(COLUMN_COST * (columns.fields.len() + tags.len()))?;
 
-        let zone = select.zone;
         let output_context = OutputContext {
             scope: &scope,
             call_rows: &call_rows,
@@ -316,6 +333,7 @@ impl SelectPlan {
         if selects_tags(&select.fields) || select.group_by.iter().any(is_pattern) {
             scope.add_tag_keys(expansion)?;
         }
+        shared_names::look_up(expansion.conditions, &mut scope, expansion)?;
 
         for rows in call_rows.iter_mut() {
             rows.resolve(&mut scope, expansion)?;

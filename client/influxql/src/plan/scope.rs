@@ -2,7 +2,8 @@
 //! means in them.
 //!
 //! Invariant: a name is a field if any source has such a field, and may otherwise be a tag. The
-//! schema lists all fields, so the cluster is asked for tag keys only to expand a wildcard.
+//! schema lists all fields, so the cluster is asked for tag keys only to expand a wildcard, or if a
+//! statement uses the name of a field as it would use a tag.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,8 +16,15 @@ use quorate_client::Query;
 use quorate_protocol::{map::Measurement, schema::FieldType};
 
 use super::{
-    allowance::NAME_BYTES, expand::WildcardExpansion, grouping::span, kinds::FieldTypesByName,
-    resolve::SelectPlan, time::intersect,
+    absent,
+    allowance::{NAME_BYTES, PlanningAllowance},
+    condition::WhereConjunct,
+    expand::WildcardExpansion,
+    grouping::span,
+    kinds::FieldTypesByName,
+    resolve::SelectPlan,
+    shared_names,
+    time::intersect,
 };
 use crate::{
     ast::{self, Cast},
@@ -58,6 +66,8 @@ impl NameRole {
 pub(super) struct ResolvedVariable {
     pub(super) name: String,
     pub(super) role: NameRole,
+    /// Whether a row that lacks this field has its series' tag of the same name instead.
+    pub(super) falls_back_to_tag: bool,
 }
 
 /// One source.
@@ -85,6 +95,8 @@ pub(super) struct SelectScope {
     kinds: FieldTypesByName,
     /// The tags that subqueries group by, and the tag keys of measurements if they were asked for.
     pub(super) tags: BTreeSet<String>,
+    /// The fields that were found to be tags too.
+    shared_names: BTreeSet<String>,
     /// The time range for which tag keys were looked up, and all keys that the statement then knew.
     pub(super) listed_tags: Option<(Range<i64>, Arc<BTreeSet<String>>)>,
     /// A time range that contains all rows; `None` if there are no rows at all.
@@ -205,6 +217,50 @@ impl SelectScope {
         Ok(())
     }
 
+    /// Whether a measurement, also one of a subquery, has this tag at the times that are read.
+    pub(super) fn has_tag(
+        &self,
+        name: &str,
+        expansion: &mut WildcardExpansion<'_>,
+    ) -> Result<bool, Error> {
+        let mut is_found = false;
+        for origin in &self.origins {
+            expansion.allowance.spend(1)?;
+            is_found |= match origin {
+                RowOrigin::Subquery(plan) => plan.scope.has_tag(name, expansion)?,
+                RowOrigin::Stored(query, measurements) => {
+                    expansion.allowance.spend(measurements.len())?;
+                    !measurements.is_empty()
+                        && !expansion.reach.is_empty()
+                        && expansion.tag_keys(query, measurements)?.contains(name.as_bytes())
+                }
+            };
+        }
+        Ok(is_found)
+    }
+
+    /// Records a name if it is both a field and a tag.
+    pub(super) fn note_if_shared(
+        &mut self,
+        name: &str,
+        expansion: &mut WildcardExpansion<'_>,
+    ) -> Result<(), Error> {
+        if self.is_field(name) && !self.is_shared(name) && self.has_tag(name, expansion)? {
+            expansion.allowance.hold(NAME_BYTES + name.len())?;
+            self.shared_names.insert(name.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Whether [`Self::note_if_shared`] has recorded this name.
+    pub(super) fn is_shared(&self, name: &str) -> bool {
+        self.shared_names.contains(name)
+    }
+
+    pub(super) fn is_field(&self, name: &str) -> bool {
+        matches!(self.column(name), Some(NameRole::Field(_)))
+    }
+
     /// Whether a subquery can have rows of this measurement.
     pub(super) fn has_subquery(&self, name: &Bytes) -> bool {
         let reads = |origin: &RowOrigin| matches!(origin, RowOrigin::Subquery(plan) if plan.measurements().contains(name));
@@ -240,7 +296,20 @@ impl SelectScope {
     }
 
     pub(super) fn variable(&self, name: &str, cast: Option<Cast>) -> ResolvedVariable {
-        ResolvedVariable { name: name.to_owned(), role: self.role(name, cast) }
+        let role = self.role(name, cast);
+        // A column has one type, so only a column of strings can hold a tag's value.
+        let falls_back_to_tag = cast.is_none() && role == NameRole::Field(FieldType::String);
+        ResolvedVariable { name: name.to_owned(), role, falls_back_to_tag }
+    }
+
+    /// Returns a condition in which absent fields and shared names are spelled out.
+    pub(super) fn resolved(
+        &self,
+        conjunct: &Arc<WhereConjunct>,
+        allowance: &PlanningAllowance,
+    ) -> Result<Arc<WhereConjunct>, Error> {
+        let conjunct = absent::resolved(Arc::clone(conjunct), self, allowance)?;
+        shared_names::resolved(conjunct, self, allowance)
     }
 
     /// Widens the extent for calls that move rows later by these offsets, in ns.

@@ -237,8 +237,14 @@ fn a_refusal_names_its_cause() {
     });
 
     for (text, cause) in [
-        ("SELECT mean(usage) FROM cpu GROUP BY time(1ns)", "query.max_windows = 1000000"),
-        ("SELECT mean(usage) FROM nothing GROUP BY time(1ns) fill(none)", "query.max_windows"),
+        (
+            "SELECT mean(usage) FROM cpu WHERE time > 0 GROUP BY time(1ns)",
+            "query.max_windows = 1000000",
+        ),
+        (
+            "SELECT mean(usage) FROM nothing WHERE time > 0 GROUP BY time(1ns) fill(none)",
+            "query.max_windows",
+        ),
         ("SELECT usage FROM cpu WHERE time < 5 OR time > 9", "OR cannot join conditions on time"),
         ("SELECT usage FROM cpu WHERE time > '3000-01-01'", "outside the years"),
         ("SELECT usage FROM cpu WHERE time > now() + 9223372036854775807", "outside the years"),
@@ -258,6 +264,9 @@ fn a_refusal_names_its_cause() {
         assert!(error.contains(cause), "{text}: {error}");
     }
 
-    assert!(tree("SELECT mean(usage) FROM cpu GROUP BY time(1s)").is_ok());
-    assert!(tree("SELECT mean(usage) FROM cpu GROUP BY time(10ms) fill(none)").is_ok());
+    assert!(tree("SELECT mean(usage) FROM cpu WHERE time > now() - 1h GROUP BY time(1s)").is_ok());
+    assert!(
+        tree("SELECT mean(usage) FROM cpu WHERE time > now() - 1d GROUP BY time(10ms) fill(none)")
+            .is_ok()
+    );
 }

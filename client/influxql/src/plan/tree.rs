@@ -43,8 +43,8 @@ pub(crate) struct SelectStage {
     pub(crate) clauses: Vec<Option<BranchClauses>>,
     /// The tag keys by which the rows are grouped.
     pub(crate) dimensions: Vec<String>,
-    /// A message that says why the statement can have no rows.
-    pub(crate) message: Option<&'static str>,
+    /// A message that says why the statement can have no rows, or fewer series than expected.
+    pub(crate) message: Option<String>,
     /// One pipeline for each call, or a single one for raw rows.
     pub(crate) pipelines: Vec<CallPipeline>,
     /// The fill for the nulls that remain after the join.
@@ -174,6 +174,9 @@ pub(crate) struct FillStep {
     pub(crate) latest: i64,
     /// Whether a group gets no rows at all unless its earliest window has a value or a seed.
     pub(crate) needs_earliest: bool,
+    /// The length of a window in ns, if neither a start nor a `LIMIT` bounds the windows of a
+    /// group. Their number then follows from its oldest row.
+    pub(crate) unbounded_length: Option<u64>,
 }
 
 /// Where the rows of a branch come from.
@@ -302,6 +305,9 @@ pub(crate) enum RegroupFeed {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RowShape {
     pub(crate) slots: Vec<ColumnSlot>,
+    /// The slots of stored fields whose nulls are replaced by a tag of the series, each with the
+    /// escaped key of that tag.
+    pub(crate) tag_fallbacks: Vec<(usize, Bytes)>,
     /// How many slots are kept. The others are read only by the filter.
     pub(crate) kept: usize,
     /// The part of `WHERE` that could not be pushed down.

@@ -26,6 +26,7 @@ use super::{
     filter::{ShowFilter, matches},
 };
 use crate::{
+    annotations::is_sample_bits,
     ast::{Matcher, Measurement, Show, Subject},
     engine::Context,
     error::Error,
@@ -147,6 +148,8 @@ impl ShowScope {
         });
         let known = schemas.filter_map(|schema| schema.measurement(measurement));
         let fields = known.flat_map(|measurement| &measurement.fields);
+        // Programs such as vmctl copy every listed number as a sample.
+        let fields = fields.filter(|field| !is_sample_bits(&field.name, field.kind));
         fields.map(|field| [field.name.clone(), field.kind.name().into()]).collect()
     }
 

@@ -210,6 +210,12 @@ impl Select {
             || self.subqueries().any(Self::has_addition)
     }
 
+    /// Whether the statement itself has an addition whose meaning depends on the time zone.
+    pub(crate) fn reads_calendar(&self) -> bool {
+        let mut exprs = self.fields.iter().map(|field| &field.expr).chain(&self.condition);
+        self.calendar.is_some() || exprs.any(|expr| expr.find(&Expr::is_date_part).is_some())
+    }
+
     /// The subqueries in `FROM`.
     pub(crate) fn subqueries(&self) -> impl Iterator<Item = &Self> {
         self.from.iter().filter_map(|input| match input {

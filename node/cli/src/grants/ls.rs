@@ -4,7 +4,7 @@ use clap::Args;
 use quorate_client::Env;
 
 use super::{LIST_TIMEOUT, client_name, database, describe, roles};
-use crate::{connect::ConnectFlags, fail::Fail, output::Output, table::Table};
+use crate::{connect::ConnectFlags, fail::Fail, listing::ListLevel, output::Output, table::Table};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -26,16 +26,17 @@ pub(crate) struct ListGrantsArgs {
     #[arg(value_name = "CLIENT", value_parser = client_name)]
     client: Option<String>,
     #[command(flatten)]
+    level: ListLevel,
+    #[command(flatten)]
     connect: ConnectFlags,
 }
 
 pub(super) async fn run(args: ListGrantsArgs, env: Env) -> Result<(), Fail> {
-    let client = args.connect.open(&env).await?;
-    let map = client.map();
-    let grants = client.admin().grants(LIST_TIMEOUT).await;
-    client.close().await;
-
-    let mut grants = grants?;
+    let read = args.connect.with(&env, async |client| {
+        args.level.confirm(client).await?;
+        Ok((client.admin().grants(LIST_TIMEOUT).await?, client.map()))
+    });
+    let (mut grants, map) = read.await?;
     grants.retain(|entry| args.client.as_ref().is_none_or(|client| *client == entry.client));
 
     let mut out = Output::new();

@@ -152,6 +152,8 @@ async fn apply(client: &Client, args: &AlterPolicyArgs, changes: Vec<Change>) ->
     };
 
     let Some(duration) = shorter else { return work.await };
+    let checked = quorate_influxql::check_retention_for_queries(client, old, duration).await;
+    checked.map_err(quorate_client::Error::from)?;
 
     // This machine's clock may be wrong, and the deletion that the message names cannot be undone.
     let trusted_ns = client.admin().trusted_time(ANSWER_TIMEOUT).await;

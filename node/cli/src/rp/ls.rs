@@ -7,6 +7,7 @@ use super::{describe, shard_duration};
 use crate::{
     connect::{ConnectFlags, database, map_with},
     fail::Fail,
+    listing::ListLevel,
     output::Output,
     table::Table,
     time::format_retention,
@@ -19,11 +20,14 @@ pub(crate) struct ListPoliciesArgs {
     #[arg(value_name = "DB")]
     database: String,
     #[command(flatten)]
+    level: ListLevel,
+    #[command(flatten)]
     connect: ConnectFlags,
 }
 
 pub(super) async fn run(args: ListPoliciesArgs, env: Env) -> Result<(), Fail> {
     let read = args.connect.with(&env, async |client| {
+        args.level.confirm(client).await?;
         Ok((map_with(client, &args.database).await?, client.admin().growth().await))
     });
     let (map, growth) = read.await?;

@@ -9,6 +9,7 @@ use crate::{
     connect::ConnectFlags,
     fail::Fail,
     grants::{database, describe_databases, roles},
+    listing::ListLevel,
     output::Output,
     table::Table,
     time::format_time,
@@ -31,11 +32,17 @@ const NONE_LISTED: &str = "note: gateways require a token; once all tokens are r
 #[command(after_help = HELP)]
 pub(crate) struct ListTokensArgs {
     #[command(flatten)]
+    level: ListLevel,
+    #[command(flatten)]
     connect: ConnectFlags,
 }
 
-pub(super) async fn run(ListTokensArgs { connect }: ListTokensArgs, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(
+    ListTokensArgs { level, connect }: ListTokensArgs,
+    env: Env,
+) -> Result<(), Fail> {
     let listed = connect.with(&env, async |client| {
+        level.confirm(client).await?;
         let news = client.admin().tokens_if_changed(0, LIST_TIMEOUT).await?;
         Ok((client.map(), news))
     });

@@ -120,6 +120,13 @@ impl ContinuousRunSource {
         let losses = WindowLosses::of(query, &history, &map, &recorded, scope);
         let losses = losses.ok_or(Error::Interrupted)?.above(self.floor);
 
+        // A window may outlast its first points, so even an open one is overwritten unchecked only
+        // while the source still has its beginning.
+        let purpose = match *purpose {
+            Purpose::Punctual(open) => Purpose::Punctual(open.max(query.first_stored_window(&map))),
+            other => other,
+        };
+
         // Even an on-time run must read the stored values in two cases. An earlier result may have
         // a version ahead of the clocks, and would win over this write. Or the query was restored,
         // and a stored result may hold points that the source lacks.
@@ -130,7 +137,7 @@ impl ContinuousRunSource {
 
         // Fast path: an on-time run with a complete source writes without reading the target.
         if let UncheckedResults::Batch(batch) = results
-            && matches!(*purpose, Purpose::Punctual(open) if !must_compare && !losses.concern_source(open))
+            && matches!(purpose, Purpose::Punctual(open) if !must_compare && !losses.concern_source(open))
         {
             let writable = self.pass.writable_times(&self.run, kept);
             if batch.rows_iter().all(|(.., time)| writable.contains(&time)) {
@@ -166,9 +173,9 @@ impl ContinuousRunSource {
             client: self.client(),
             query,
             losses: &losses,
-            purpose: *purpose,
+            purpose,
             history: &history,
-            executed: (*purpose == Purpose::Resumed).then_some(executed),
+            executed: (purpose == Purpose::Resumed).then_some(executed),
             open: query.schedule.window(now).start,
             pending: query.schedule.pending_after(self.run.due),
             begun: self.version,

@@ -1,11 +1,11 @@
-//! The annotations of OTLP change no call on a wildcard or a pattern, but raw rows and named calls
-//! have them.
+//! The annotations of OTLP and the markers of Prometheus change no call on a wildcard or a pattern,
+//! but raw rows and named calls have them.
 
 use quorate_protocol::line::{self, Options};
 
 use super::*;
 
-async fn stored(text: &str) -> Arc<Watched> {
+pub(super) async fn stored(text: &str) -> Arc<Watched> {
     let memory = Memory::new("db", &["autogen"]);
     let mut batch = Batch::new();
     line::parse_into(&mut batch, text.as_bytes(), Options::default());
@@ -42,4 +42,22 @@ async fn marks_change_no_call_on_a_wildcard_or_a_pattern() {
         rows(&annotated, "SELECT count(otel_flags) FROM m").await[0].2,
         [Some(Value::Integer(2))]
     );
+}
+
+#[tokio::test]
+async fn staleness_markers_are_no_numbers_unless_they_are_named_or_copied() {
+    let source =
+        stored("up value=20 1\nup value_bits=9218868437227405314i 2\nown value_bits=1.5 1").await;
+    for (text, expected) in [
+        ("SELECT max(*), sum(/value/) FROM up", "20.0 20.0"),
+        ("SELECT count(*) FROM (SELECT * FROM up)", "1"),
+        ("SELECT max(*) FROM own", "1.5"),
+        ("SHOW FIELD KEYS", "value_bits float; value float"),
+        ("SELECT count(value_bits) FROM up", "1"),
+        ("SELECT * INTO copy FROM up", "2"),
+        ("SELECT * FROM copy", "20.0 -; - 9218868437227405314"),
+    ] {
+        let (rows, _) = additions::run(&source, Limits::default(), text).await.expect(text);
+        assert_eq!(rows, expected, "{text}");
+    }
 }

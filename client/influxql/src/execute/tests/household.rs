@@ -2,7 +2,7 @@
 //! changes rarely, and several rooms.
 
 use super::*;
-use crate::{Schedule, admin::ContinuousQuery, parse_commands};
+use crate::{Schedule, admin::ContinuousQuery};
 
 /// Six windows of ten seconds. The tests run at 400 s.
 const WINDOWS: &str = "time >= 100s AND time < 160s GROUP BY time(10s)";
@@ -43,6 +43,12 @@ async fn household() -> Arc<Watched> {
 /// The rows and the message of a statement in which `#` stands for [`WINDOWS`].
 async fn answer(source: &Arc<Watched>, text: &str) -> (String, Option<String>) {
     additions::run(source, Limits::default(), &text.replace('#', WINDOWS)).await.expect(text)
+}
+
+/// The error of such a statement.
+async fn refusal(source: &Arc<Watched>, text: &str) -> String {
+    let answer = additions::run(source, Limits::default(), &text.replace('#', WINDOWS)).await;
+    answer.expect_err(text).to_string()
 }
 
 /// Checks the rows of statements, which must have no message.
@@ -98,14 +104,54 @@ async fn a_call_with_ignoring_is_repeated_in_the_series_of_the_others() {
     ])
     .await;
 
-    let text = "SELECT sum(kwh), integral(eur, 70s FROM price IGNORING room) FROM meter GROUP BY room SLIMIT 2";
-    let (rows, message) = answer(&household().await, text).await;
-    assert_eq!(rows, "attic 3.0 0.375; cellar 10.0 0.375");
-    assert!(message.is_some_and(|message| message.contains("draws one line")));
-
     let misspelt = "SELECT sum(kwh), integral(kwh IGNORING rom) FROM meter GROUP BY room";
     let (_, message) = answer(&household().await, misspelt).await;
     assert!(message.is_some_and(|message| message.contains("check their spelling")));
+}
+
+#[tokio::test]
+async fn an_integral_is_refused_only_if_ignoring_merges_series() {
+    let source = household().await;
+    for from in
+        ["meter", "(SELECT kwh FROM meter)", "(SELECT sum(kwh) AS kwh FROM meter WHERE #, room)"]
+    {
+        let text =
+            format!("SELECT integral(kwh) / integral(kwh IGNORING room) FROM {from} GROUP BY room");
+        assert!(refusal(&source, &text).await.contains("would draw one line"), "{text}");
+    }
+
+    check(&[
+        (
+            "SELECT sum(kwh), integral(eur, 70s FROM price IGNORING room) FROM meter GROUP BY room SLIMIT 2",
+            "attic 3.0 0.375; cellar 10.0 0.375",
+        ),
+        (
+            "SELECT sum(kwh), integral(kwh WHERE room = 'attic' IGNORING room) FROM meter WHERE room = 'hall'",
+            "3.0 45.0",
+        ),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn only_a_subquery_that_reads_the_calendar_takes_the_outer_zone() {
+    // The epoch is 19:00 on 31 December in New York.
+    let outer = |inner: &str| {
+        format!("SELECT x, date_part('epoch', time) FROM ({inner}) tz('America/New_York')")
+    };
+    let hour = "SELECT date_part('hour', time) + 0 * eur AS x FROM price LIMIT 1";
+    check(&[
+        (&outer(hour), "19.0 50"),
+        (&outer(&format!("SELECT x FROM ({hour})")), "19.0 50"),
+        (&outer(&format!("{hour} tz('Asia/Tokyo')")), "9.0 50"),
+        (
+            &outer("SELECT eur AS x FROM price WHERE date_part('hour', time) = 19 LIMIT 1"),
+            "0.25 50",
+        ),
+        (&outer("SELECT sum(kwh) AS x FROM meter GROUP BY time(1mo)"), "16.0 -2660400"),
+        (&outer("SELECT sum(kwh) AS x FROM meter GROUP BY time(1d)"), "16.0 0"),
+    ])
+    .await;
 }
 
 #[tokio::test]
@@ -251,24 +297,6 @@ async fn a_stored_continuous_query_runs_with_a_comparison_that_new_statements_ma
 }
 
 #[tokio::test]
-async fn creating_a_continuous_query_warns_of_a_case_that_can_become_null() {
-    let map = household().await.map();
-    for (select, warns) in [
-        ("CASE WHEN mean(kwh) > 3 THEN 1 END INTO t FROM meter", true),
-        ("2 * CASE WHEN mean(kwh) > 3 THEN 1 ELSE null END INTO t FROM meter", true),
-        ("max(x) INTO t FROM (SELECT CASE WHEN mean(kwh) > 3 THEN 1 END AS x FROM meter)", true),
-        ("CASE WHEN mean(kwh) > 3 THEN 1 ELSE 0 END INTO t FROM meter", false),
-        ("coalesce(CASE WHEN mean(kwh) > 3 THEN 1 END, 0) INTO t FROM meter", false),
-        ("mean(x) INTO t FROM (SELECT CASE WHEN kwh > 3 THEN kwh END AS x FROM meter)", false),
-    ] {
-        let text =
-            format!("CREATE CONTINUOUS QUERY c ON db BEGIN SELECT {select} GROUP BY time(1m) END");
-        let warning = parse_commands(&text, &Bound::default()).unwrap()[0].warning(&map);
-        assert_eq!(warning.is_some_and(|text| text.contains("an ELSE")), warns, "{select}");
-    }
-}
-
-#[tokio::test]
 async fn corrected_rules_give_the_numbers_that_a_user_means() {
     let count = |condition: &str| format!("SELECT count(kwh) FROM meter WHERE {condition}");
     check(&[
@@ -333,15 +361,17 @@ async fn a_message_names_the_call_without_a_value_and_the_cause() {
 }
 
 #[tokio::test]
-async fn a_price_that_the_statement_hides_by_its_date_gets_a_warning() {
+async fn a_price_that_the_statement_hides_by_its_date_is_refused() {
     let price = "last(eur FROM price fill(previous, 1m))";
     // The price changes at second 0 of a minute.
     let late = "date_part('second', time) >= 10";
 
-    let text = format!("SELECT sum(kwh) * {price} FROM meter WHERE {late} AND #");
-    let (rows, message) = answer(&household().await, &text).await;
-    assert_eq!(rows, "1.0; -; -; 2.0; 1.0; -");
-    assert!(message.is_some_and(|message| message.contains("misses a value")));
+    for (call, fill) in
+        [(price, ""), ("last(eur FROM price)", "fill(previous)"), ("last(kwh fill(previous))", "")]
+    {
+        let text = format!("SELECT sum(kwh) * {call} FROM meter WHERE {late} AND # {fill}");
+        assert!(refusal(&household().await, &text).await.contains("would miss a value"), "{text}");
+    }
 
     // Both remedies of the message bill the new price.
     let costs = format!("SELECT sum(kwh) * {price} AS cost FROM meter WHERE #");
@@ -391,10 +421,7 @@ async fn an_integral_with_ignoring_shows_the_subquery_that_adds_the_series() {
     let source = Watched::new(memory, u32::MAX);
 
     let share = "SELECT integral(w, 1h) / integral(w, 1h IGNORING room) FROM power GROUP BY room";
-    let (rows, message) = answer(&source, share).await;
-    assert!(!rows.is_empty());
-
-    let message = message.expect(share);
+    let message = refusal(&source, share).await;
     let (_, advice) = message.rsplit_once("as in ").expect(&message);
     assert_eq!(answer(&source, advice).await, ("attic 0.75; hall 0.25".to_owned(), None));
 }
