@@ -13,7 +13,7 @@
 //! field with another type in each policy. Those of 5bd61798 and b73c4803 have the same contents,
 //! with all their shards in format 2. That of ed3c11fa adds a saved rewrite, that of 8443fb9b the
 //! place at which each directory has served, and that of 29020aae a database and a password that
-//! were imported from InfluxDB's files. That of 1c35bcdb has the same contents.
+//! were imported from InfluxDB's files. Those of 1c35bcdb and 83b8b550 have the same contents.
 
 /// The client's examples of 3e7cdcc, which must compile.
 #[path = "../released/examples"]
@@ -291,6 +291,14 @@ fn the_data_of_29020aae_opens_whole_with_its_imported_database_and_password() {
 fn the_data_of_1c35bcdb_opens_whole_and_its_rewrite_is_undone() {
     real_within(std::time::Duration::from_secs(300), async {
         check_with_import(&reopen("1c35bcdb").await).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_data_of_83b8b550_opens_whole_and_its_rewrite_is_undone() {
+    real_within(std::time::Duration::from_secs(300), async {
+        check_with_import(&reopen("83b8b550").await).await;
     });
 }
 
