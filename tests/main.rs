@@ -219,6 +219,7 @@ mod repair {
     mod digests;
     mod erased_directories;
     mod interrupted;
+    mod lost_records;
     mod marks;
     mod missing_rows;
     mod proved_replicas;

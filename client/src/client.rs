@@ -97,7 +97,21 @@ impl Client {
     /// # Errors
     /// [`Code::ShardGone`](crate::error::Code::ShardGone) if [`Self::map`] does not have the shard.
     pub fn stored_rows(&self, shard: ShardId, times: Range<i64>) -> Result<StoredRows, Error> {
-        StoredRows::new(&self.core, shard, times, &self.read_time)
+        self.stored_rows_at(shard, times, Level::Quorum)
+    }
+
+    /// Like [`Self::stored_rows`], at this level.
+    ///
+    /// # Errors
+    /// As [`Self::stored_rows`].
+    #[doc(hidden)]
+    pub fn stored_rows_at(
+        &self,
+        shard: ShardId,
+        times: Range<i64>,
+        level: Level,
+    ) -> Result<StoredRows, Error> {
+        StoredRows::new(&self.core, shard, times, level, &self.read_time)
     }
 
     /// The clock, randomness and network that this client uses.

@@ -15,6 +15,7 @@
 //! - [`damage`] turns losses into marks, [`marks`] processes the marks, and [`mod@include`] serves
 //!   [`crate::anti_entropy`].
 //! - [`reset`] empties shards with damaged files, and [`lost`] reports them to the cluster.
+//! - [`lost_records`] finds the shards that may lack records which the journal has lost.
 //! - [`oversized`] ends the marks for blocks that only looked damaged.
 //! - [`rebuild`] refills shards, beginning with [`bulk`], and [`accepted_loss`] records the shards
 //!   that cannot be refilled.
@@ -38,6 +39,7 @@ pub(crate) mod hint_limit;
 mod image;
 mod ingest;
 pub(crate) mod lost;
+pub(crate) mod lost_records;
 pub(crate) mod marks;
 pub(crate) mod moves;
 mod narrow;
@@ -74,6 +76,7 @@ use tokio::{
 use self::{
     before_leaving::RowHandovers,
     hint_limit::{HintLimit, RepairPacing},
+    lost_records::LostRecords,
     moves::IncomingMoves,
     narrow::ShardRegion,
     reconcile::ReconcileError,
@@ -120,6 +123,7 @@ pub(crate) struct RepairService {
     replicas: Arc<LocalReplicas>,
     shards: ShardStore,
     marks: Arc<Marks>,
+    lost_records: LostRecords,
     /// Knows whether this node's data directory is an old copy, in which case its data proves
     /// nothing.
     membership: Arc<ClusterMembership>,
@@ -210,6 +214,7 @@ impl RepairService {
     pub(crate) fn new(
         replicas: Arc<LocalReplicas>,
         marks: Arc<Marks>,
+        lost_records: LostRecords,
         membership: Arc<ClusterMembership>,
         pacer: TransferPacer,
         hint_limit: HintLimit,
@@ -219,6 +224,7 @@ impl RepairService {
             shards: replicas.shards.clone(),
             replicas,
             marks,
+            lost_records,
             membership,
             permits: Semaphore::new(MAX_CONCURRENT),
             limited_permit: Semaphore::new(1),

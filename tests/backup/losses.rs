@@ -18,6 +18,7 @@ use quorate_protocol::{
 use quorate_segment::disk::Keep;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
+    disk::JOURNAL,
     limit::simulated,
     load::EPOCH,
     loaded::DATABASE,
@@ -133,6 +134,42 @@ fn the_loss_of_an_only_copy_makes_snapshots_incomplete_until_it_is_accepted() {
         while_stopped(&mut cluster, &client, || {}).await;
         assert_eq!(back_up(&client, &dir).await.number, 6);
         assert_eq!(prune(dir.path(), NonZeroUsize::MIN, false).unwrap().kept, [6]);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn an_incomplete_snapshot_has_all_that_is_left_of_an_only_copy_that_has_lost_records() {
+    simulated(async {
+        let plan = Plan::of(1).configured(|_, config| config.shard.fold_age_ms = 3_600_000);
+        let mut cluster = Cluster::simulated_with(plan, 25).await;
+        let dir = TempDir::new().unwrap();
+        let client = cluster.client().await;
+        create_database(&client, DATABASE, 1).await;
+        put(&client, EPOCH, 0..10, 0).await;
+        cluster.node(ONE).fold().await;
+        back_up(&client, &dir).await;
+        put(&client, EPOCH, 10..15, 0).await;
+
+        cluster.stop(ONE).await;
+        let disk = cluster.memory(ONE);
+        for path in disk.paths().iter().filter(|path| path.to_string_lossy().contains(JOURNAL)) {
+            let mut bytes = disk.content(path).unwrap_or_default();
+            if let Some(last) = bytes.windows(4).rposition(|magic| magic == b"QBAT") {
+                bytes[last + 100] ^= 1;
+                disk.replace(path, bytes);
+            }
+        }
+        cluster.restart(ONE).await;
+        cluster.wait_up(&client, &[ONE]).await;
+        put(&client, EPOCH, 15..30, 0).await;
+
+        let snapshot = incomplete(&client, &dir).await;
+        assert_eq!((lost(&snapshot), snapshot.values), (vec![shard_at(&client, EPOCH)], 100));
+        accept(&client, shard_at(&client, EPOCH)).await.unwrap();
+        let second = RestoreOptions { snapshot: Some(2), ..named("rest") };
+        restore(&client, dir.path(), second).await.unwrap();
+        assert!(lines(&client, "rest").await == lines(&client, DATABASE).await);
         cluster.finish().await;
     });
 }

@@ -1,7 +1,7 @@
 //! Reads the rows of one shard as they are stored, with the version of each value.
 //!
-//! Invariant: the rows are merged from a quorum of the owners of one epoch, so they include every
-//! write that was acknowledged at quorum before the read began.
+//! Invariant: at quorum, the rows are merged from a quorum of the owners of one epoch, so they
+//! include every write that was acknowledged at quorum before the read began.
 
 use std::{fmt, future::pending, ops::Range, sync::Arc};
 
@@ -54,6 +54,7 @@ impl StoredRows {
         core: &Arc<ClientCore>,
         id: ShardId,
         times: Range<i64>,
+        level: Level,
         time: &TimeLimit,
     ) -> Result<Self, Error> {
         core.check_open()?;
@@ -62,7 +63,7 @@ impl StoredRows {
         let gone = || Error::refused(Code::ShardGone, format!("shard {id}"));
         let place = core.topology.shards.find(&map, id).ok_or_else(gone)?;
         let mut owners = place.shard.owners.clone();
-        let budget = PageBudget::new(PAGE_BYTES, Level::Quorum.required(owners.len()));
+        let budget = PageBudget::new(PAGE_BYTES, level.required(owners.len()));
 
         // Different shards begin with different owners, so that all nodes share the work.
         let first = (id.0 as usize).checked_rem(owners.len()).unwrap_or(0);
@@ -78,8 +79,8 @@ impl StoredRows {
             index: map.index,
             owners,
             order: ReadOrder::new(core, &map),
-            level: Level::Quorum,
-            epoch: Some(place.shard.epoch),
+            level,
+            epoch: matches!(level, Level::Quorum | Level::All).then_some(place.shard.epoch),
             has_ended: false,
             floor: Bytes::new(),
             after: None,

@@ -41,6 +41,7 @@ value for this command, so a copy with a damaged block is reported and never cou
   quorate repair metrics --from now-1d
   quorate repair 7 --dry-run          only show what the replicas of shard 7 lack
   quorate repair 7 --accept-loss      copies were lost with their disks, and 'quorate status' says so
+  quorate repair --accept-loss        a single node has lost data, and its reads fail
 
 After Ctrl-C the nodes finish the repair by themselves.
 Exit code 1: some replicas could not be compared; each is listed with the reason.";
@@ -58,7 +59,8 @@ pub(crate) struct RepairArgs {
     /// End of the time range, excluded
     #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
     to: Option<Time>,
-    /// Repair only the copies of this node
+    /// Repair only the copies of this node; with --accept-loss and no DB|SHARD, only those that
+    /// have no other replica
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
     /// Only show what is missing
@@ -126,11 +128,18 @@ async fn repair(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
 /// left unchanged.
 async fn accept(client: &Client, args: &RepairArgs, range: RepairRange) -> Result<(), Fail> {
     let map = client.map();
-    let shards = wanted(&map, args.target.as_deref(), None, range.from, range.to)?;
+    let mut shards = wanted(&map, args.target.as_deref(), None, range.from, range.to)?;
+    if let Some(name) = &args.node {
+        // A shard with other replicas may only be waiting for a node that is down.
+        let only = node(&map, name)?;
+        let is_named = args.target.is_some();
+        shards.retain(|shard| shard.owners == [only] || (is_named && shard.owners.contains(&only)));
+    }
     if !args.yes {
         eprintln!(
-            "So many replicas have lost their disks that acknowledged writes may be gone. First start every node that \
-             can still be started.\nThis gives up all points that no running replica has, in {}.",
+            "Acknowledged writes may be gone, because data was damaged or lost. First start every \
+             node that can still be started.\nThis gives up all points that no running replica \
+             has, in up to {}.",
             count(shards.len(), "shard", "shards")
         );
         confirm("accept")?;

@@ -163,8 +163,7 @@ impl AntiEntropy {
         owners.iter().any(|owner| is_awaited(self, *owner, PeerCondition::Slow))
     }
 
-    /// Fails if this replica has known damage in the time range. If the shard has no other owner,
-    /// the check passes, so that the node answers with the data that it has.
+    /// Fails if this replica has known damage in the time range.
     fn is_undamaged(&self, shard: ShardId, times: HalfOpenTimes) -> Result<(), Failure> {
         let (from, to) = times;
         if !self.repairs.has_damage(shard, from, to) {
@@ -172,7 +171,7 @@ impl AntiEntropy {
         }
         let owners = self.co_owners(shard);
         if owners.is_empty() {
-            return Ok(());
+            return self.repairs.check_only_copy(shard);
         }
         let is_up = |owner: &NodeId| {
             self.cx.is_up(*owner) && self.cx.condition_of(*owner) < PeerCondition::Withdrawn

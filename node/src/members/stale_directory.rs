@@ -465,11 +465,11 @@ impl ClusterMembership {
         self.judge_freshness();
     }
 
-    /// Refuses a read of a shard that lacks points here, if another owner can answer it.
-    pub(crate) fn is_whole(&self, shard: ShardId, owners: &[NodeId]) -> Result<(), Failure> {
+    /// Refuses a read of a shard that lacks points here.
+    pub(crate) fn is_whole(&self, shard: ShardId) -> Result<(), Failure> {
         let lacks =
             self.freshness.is_old() && self.freshness.lacking().is_some_and(|end| shard < end);
-        if !lacks || owners.len() < 2 {
+        if !lacks {
             return Ok(());
         }
         let detail = format!(

@@ -8,7 +8,13 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use quorate_protocol::{id::ShardId, message::Notice, text::counted};
+use quorate_protocol::{
+    code::Code,
+    id::ShardId,
+    message::{Failure, Notice},
+    shell,
+    text::counted,
+};
 use tokio::time::sleep;
 
 use super::RepairService;
@@ -52,6 +58,8 @@ pub(crate) async fn keep_marks(repairs: Arc<RepairService>) {
                 MarkingOutcome::Failed => failed = true,
             }
         }
+        repairs.note_marked_records().await;
+
         tokio::select! {
             biased;
             () = repairs.shards.losses().noted() => {}
@@ -153,6 +161,34 @@ impl RepairService {
         is_waiting || mark.is_some_and(|mark| overlaps((mark.from, mark.to)))
     }
 
+    /// Refuses a read at quorum of a shard that this node owns alone, and whose times have known
+    /// damage. Damaged files and blocks are left to the store, which fails only the reads that need
+    /// them, and names their own remedy.
+    pub(crate) fn check_only_copy(&self, shard: ShardId) -> Result<(), Failure> {
+        let is_stopped = self.shards.damaged().contains(&shard);
+        let has_damaged_blocks = self.shards.with_damaged_blocks().contains(&shard);
+        if is_stopped || (has_damaged_blocks && !self.has_lost_records(shard)) {
+            return Ok(());
+        }
+
+        let detail = format!(
+            "shard {shard}: its only copy may lack points, because data on this node was damaged \
+             or missing; consistency one reads the remaining points, and '{}' accepts all such \
+             losses",
+            self.accepting_command()
+        );
+        Err(self.cx.failure(Code::Io, detail))
+    }
+
+    /// The command that accepts the losses of all shards that this node owns alone, and no others.
+    fn accepting_command(&self) -> String {
+        if self.cx.routing.current().map.active_nodes().count() == 1 {
+            return "quorate repair --accept-loss".to_owned();
+        }
+        let node = shell::option("--node", &self.cx.name_of(self.cx.node));
+        format!("quorate repair {node} --accept-loss")
+    }
+
     /// Reports damaged or missing data, for as long as the affected nodes still own the shards.
     pub(crate) fn damage_notice(&self) -> Option<Notice> {
         // A missing data directory has its own notice, and may come back intact.
@@ -176,16 +212,19 @@ impl RepairService {
         // possible yet.
         let alone = snapshot.shard(shard).is_some_and(|place| place.owners.len() == 1);
         let is_stopped = self.shards.damaged().contains(&shard);
+        let has_damaged_blocks = self.shards.with_damaged_blocks().contains(&shard);
         let remedy = if alone && owner == self.cx.node && self.shards.lacks(shard) && !is_stopped {
             format!(
                 "no other node has them: load them from an export with 'quorate write DB FILE'. \
                  Reads of the shard fail, and backups are incomplete, until 'quorate repair \
                  {shard} --accept-loss'"
             )
-        } else if alone && !is_stopped && !self.shards.with_damaged_blocks().contains(&shard) {
-            "no other node has them: load them from an export with 'quorate write DB FILE'. \
-             Backups are incomplete until 'quorate repair --accept-loss'"
-                .to_owned()
+        } else if alone && owner == self.cx.node && !is_stopped && !has_damaged_blocks {
+            format!(
+                "no other node has them: load them from an export with 'quorate write DB FILE'. \
+                 Reads at quorum fail, and backups are incomplete, until '{}'",
+                self.accepting_command()
+            )
         } else if alone {
             "no other node has them: load them from an export with 'quorate write DB FILE'"
                 .to_owned()

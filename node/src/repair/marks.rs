@@ -215,11 +215,19 @@ pub(super) async fn accept_own_loss(
         );
         return Err(cx.failure(Code::Io, detail));
     }
-    let key = (shard, cx.node, MarkReason::Damaged);
-    if let Some(seen) = repairs.marks.seen().into_iter().find(|seen| seen.mark.key() == key) {
+    if let Some(seen) = repairs.own_damage(shard) {
         repairs.marks.end(seen).await.map_err(|error| cx.failure(Code::Io, error.to_string()))?;
         tracing::warn!(%shard, "an operator has accepted the loss of the shard's missing points");
     }
+    if repairs.has_damage(shard, i64::MIN, i64::MAX) {
+        let detail = format!(
+            "the node has not recorded the loss of shard {shard} yet; check that its disk has free \
+             space, and try again"
+        );
+        return Err(cx.failure(Code::NotReady, detail));
+    }
+    repairs.forget_lost_records(shard).await;
+
     // Reads must work again even if the mark covered only a part of the shard's time range.
     if shards.lacks(shard) {
         repairs.mark_refilled(shard).await;

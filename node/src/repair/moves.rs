@@ -340,6 +340,19 @@ async fn count(repairs: &Arc<RepairService>, known: &Move) -> Result<(), String>
     let fenced: Vec<NodeId> = join_all(fences).await.into_iter().flatten().collect();
     // If the owners have changed meanwhile, the epoch makes the command do nothing.
     check_owners(repairs, known, |owner| fenced.contains(&owner))?;
+
+    // A second copy would equal the first, and the comparison would end the mark of a loss that
+    // nobody has accepted.
+    if let [only] = place.owners[..]
+        && repairs.is_marked_damaged(known.shard, only).await?
+    {
+        return Err(format!(
+            "its only copy may lack points; 'quorate repair {} --accept-loss' lets it continue \
+             with the remaining data",
+            known.shard
+        ));
+    }
+
     let shards = vec![(known.shard, place.epoch, repairs.cx.node)];
     let proposed = propose(&repairs.cx, Change::CountMoves { shards }).await;
     proposed.map(drop).map_err(|failure| format!("{}: {}", failure.code, failure.detail))

@@ -177,6 +177,7 @@ impl RepairService {
         if !is_own || !is_all || mark.reason != MarkReason::Damaged {
             return;
         }
+        self.forget_lost_records(mark.shard).await;
         self.mark_refilled(mark.shard).await;
     }
 

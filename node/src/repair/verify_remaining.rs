@@ -154,7 +154,12 @@ impl RepairService {
         fence(self, owner, self.cx.routing.index()).await.map_err(unread)
     }
 
-    async fn is_marked_damaged(&self, shard: ShardId, owner: NodeId) -> Result<bool, String> {
+    /// Whether an owner has a mark for damage to its own copy.
+    pub(super) async fn is_marked_damaged(
+        &self,
+        shard: ShardId,
+        owner: NodeId,
+    ) -> Result<bool, String> {
         if owner == self.cx.node {
             return Ok(self.has_damage(shard, i64::MIN, i64::MAX));
         }

@@ -87,7 +87,11 @@ impl NodeServices {
             return Err(self.cx.failure(Code::Invalid, why));
         }
         self.repairs.check_readable(shard, &place.owners)?;
-        self.membership.is_whole(shard, &place.owners)
+        // Level one takes what is left of an only copy.
+        if place.owners.len() < 2 && epoch.is_none() {
+            return Ok(());
+        }
+        self.membership.is_whole(shard)
     }
 
     /// Like [`Self::readable`], for a read of a time range that may count towards a quorum. `minor`

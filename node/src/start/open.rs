@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use quorate_protocol::id::{Sequence, Version};
+use quorate_protocol::id::Version;
 use quorate_transport::pool::Pool;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -22,16 +22,20 @@ use crate::{
     feed::ChangeFeeds,
     handoff::Handoff,
     hint_delivery::HintDeliveries,
-    journal::{BoundsFile, Journal, JournalHome, Recovery},
+    journal::{BoundsFile, Journal, JournalHome},
     leaving::NodeDeparture,
-    losses::{Losses, Owner},
+    losses::Owner,
     marks::{self, MarkReason, Marks},
     members::{
         ClusterMembership, cluster_file::ClusterFile, second_cluster::SecondCluster,
         stale_directory::DirectoryFreshness,
     },
     meta::{Meta, links::Links, raft::Lanes},
-    repair::{RepairService, hint_limit::HintLimit},
+    repair::{
+        RepairService,
+        hint_limit::HintLimit,
+        lost_records::{BeforeReplay, LostRecords},
+    },
     replica::{
         LocalReplicas, check::PartChecker, fence::WriteFences, hint_admission::HintAdmission,
         latest_times::LatestAcceptedTimes, pace::TransferPacer, versions::VersionWatermarks,
@@ -72,7 +76,7 @@ pub(super) async fn open(
     )?;
     shards.limit_reads(usize::try_from(config.limits.query_bytes).unwrap_or(usize::MAX));
 
-    let had_journal = shards.found_applied() > Sequence(0);
+    let mut before_replay = BeforeReplay::read(&data, &shards);
     let home = JournalHome {
         directory: data.join("journal"),
         node: identity.owner(),
@@ -114,7 +118,9 @@ pub(super) async fn open(
             if version <= version_limit {
                 highest_version = highest_version.max(version);
             }
-            shards.fold_replayed(&mut unfoldable_shards);
+            if shards.is_over_budget() && before_replay.allow_fold(&data) {
+                shards.fold_replayed(&mut unfoldable_shards);
+            }
         },
     )?;
     ledger.replayed(&shards, recovery.highest);
@@ -132,7 +138,6 @@ pub(super) async fn open(
     if recovery.damaged_records + recovery.unreadable_segments > 0 {
         feeds.distrust(recovery.highest);
     }
-    note_damage(shards.losses(), &recovery, had_journal);
     tracing::info!(records = recovery.records, torn = recovery.torn, "journal replayed");
 
     let directory = data.join("handoff");
@@ -199,6 +204,8 @@ pub(super) async fn open(
     }
 
     succession::complete(&data, &meta, identity).await?;
+    let lost_records =
+        before_replay.report(&data, &recovery, &meta.map(), identity.node, &marks, &losses)?;
     let freshness = DirectoryFreshness::open(
         &data,
         identity.cluster(),
@@ -260,7 +267,7 @@ pub(super) async fn open(
         passed_on: WriteFences::default(),
         executor,
     };
-    Ok(Arc::new(assemble(Arc::new(replicas), Arc::new(membership), handoff, marks)))
+    Ok(Arc::new(assemble(Arc::new(replicas), Arc::new(membership), handoff, marks, lost_records)))
 }
 
 /// Returns the callback with which the shard store looks up a shard's deletions in the node's
@@ -295,6 +302,7 @@ fn assemble(
     membership: Arc<ClusterMembership>,
     handoff: Arc<Handoff>,
     marks: Arc<Marks>,
+    lost_records: LostRecords,
 ) -> NodeServices {
     let cx = Arc::clone(&replicas.cx);
     let data = Arc::clone(&replicas.data);
@@ -311,6 +319,7 @@ fn assemble(
     let repairs = Arc::new(RepairService::new(
         Arc::clone(&replicas),
         Arc::clone(&marks),
+        lost_records,
         Arc::clone(&membership),
         pacer,
         HintLimit::new(Arc::clone(&cx), Arc::clone(&hint_admission), Arc::clone(&deliveries)),
@@ -355,40 +364,5 @@ fn assemble(
         usage_permits: Default::default(),
         transfers,
         data,
-    }
-}
-
-/// Reports the journal's unreadable records to `losses`, so that repair fetches their rows from
-/// other owners. `had_journal` is true if the shards have data from a journal, which proves that a
-/// journal existed before this start.
-fn note_damage(losses: &Losses, recovery: &Recovery, had_journal: bool) {
-    let Recovery { damaged_records: records, unreadable_segments: segments, .. } = *recovery;
-    // A journal always has at least one segment, so finding none means that it was lost.
-    // Anti-entropy alone cannot be relied on here: the other owner that has the rows may be down,
-    // or there may be no other owner. So the loss is recorded, which creates repair marks.
-    if had_journal && recovery.segments + segments == 0 {
-        tracing::error!(
-            "the journal is gone; this node's replicas that may lack points are marked for repair"
-        );
-        losses.note(Owner::Here, None, None);
-    }
-    if records + segments == 0 {
-        return;
-    }
-    tracing::error!(
-        records,
-        segments,
-        "the journal was damaged, so replicas that may lack points are marked for repair, and the \
-         damaged records are in journal/quarantine"
-    );
-    let described: u64 = recovery.damage.iter().map(|damage| damage.records).sum();
-    if segments > 0 || described < records {
-        losses.note(Owner::Here, None, None);
-    }
-    for damage in recovery.damage.iter().filter(|damage| damage.records > 0) {
-        // A damaged byte range names only the shard of its last record. If the range spans several
-        // records, any shard may be affected.
-        let shard = damage.shard.filter(|_| damage.records == 1);
-        losses.note(Owner::Here, shard, None);
     }
 }

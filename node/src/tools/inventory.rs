@@ -22,6 +22,7 @@ use crate::{
     disk::{Disk, Open, SystemDisk},
     handoff::{Stopped, is_slot},
     marks,
+    repair::lost_records::LOST_RECORDS_FILE,
     segment::{
         Found, Reader,
         header::{Header, Parsed},
@@ -121,7 +122,7 @@ fn owner(path: &Path) -> Owner {
     match final_name(path) {
         LOCK_FILE | IDENTITY_FILE | "version" | "reset.key" | "running" | "restarted"
         | "compared" | "members.json" | "time" | "bounds" | "queues.json" | "handover"
-        | PLACE_FILE | RELEASE_FILE | TWIN_FILE => Owner::Quorate,
+        | PLACE_FILE | RELEASE_FILE | TWIN_FILE | LOST_RECORDS_FILE => Owner::Quorate,
         "meta" | "meta.damaged" => Owner::Mixed(of_environment),
         "former" => Owner::Mixed(|path| match final_name(path).split_once('-') {
             Some((cluster, _)) if u128::from_str_radix(cluster, 16).is_ok() => {

@@ -40,6 +40,8 @@ pub(super) struct ShardReplicas<'a> {
     shard: Shard,
     /// The times of the shard's group.
     pub(super) times: Range<i64>,
+    /// The level at which the owners are read.
+    pub(super) level: Level,
 }
 
 impl<'a> ShardReplicas<'a> {
@@ -47,16 +49,22 @@ impl<'a> ShardReplicas<'a> {
     pub(super) fn of(client: &'a Client, id: ShardId) -> Option<Self> {
         let map = client.map();
         let place = client.admin().find_shard(&map, id)?;
-        Some(Self { client, shard: place.shard.clone(), times: place.group.start..place.group.end })
+        let times = place.group.start..place.group.end;
+        Some(Self { client, shard: place.shard.clone(), times, level: Level::Quorum })
+    }
+
+    /// The only owner, to be read at level one, at which it answers although it may lack values.
+    /// Returns `None` if the shard has several owners.
+    pub(super) fn only_copy(self) -> Option<Self> {
+        (self.shard.owners.len() == 1).then_some(Self { level: Level::One, ..self })
     }
 
     pub(super) fn quorum(&self) -> usize {
         Level::Quorum.required(self.shard.owners.len())
     }
 
-    /// Whether the only owner has lost values. Unless the shard's files were gone, a sole owner
-    /// answers reads with its remaining data, whereas one of several owners would refuse them. A
-    /// node of 0.1.4 answers in either case.
+    /// Whether the only owner has lost values. It may answer at quorum all the same: if it runs
+    /// 0.1.11 or earlier, or if the read has not needed its damaged blocks.
     pub(super) async fn answers_despite_loss(&self) -> Result<bool, Error> {
         match self.shard.owners[..] {
             [only] => Ok(self.own_marks(only).await?.contains(&DAMAGED_REPAIR_REASON)),
@@ -114,16 +122,21 @@ impl<'a> ShardReplicas<'a> {
         Ok(from.max(self.times.start)..to.min(self.times.end))
     }
 
-    /// The digests of each owner whose copy counts for a quorum.
+    /// The digests of each owner whose copy counts for the level.
     pub(super) async fn digests(
         &self,
         grid: Windows,
     ) -> Result<Vec<(NodeId, DigestsByBucket)>, Error> {
         let admin = self.client.admin();
         let range = DigestRange::default().bucket(grid.every());
-        let answers = self
-            .ask_replicas(|node| admin.quorum_digest(self.shard.id, node, range, DIGEST_TIMEOUT))
-            .await?;
+        let digest = |node| async move {
+            if self.level == Level::One {
+                admin.shard_digest(self.shard.id, node, range, DIGEST_TIMEOUT).await
+            } else {
+                admin.quorum_digest(self.shard.id, node, range, DIGEST_TIMEOUT).await
+            }
+        };
+        let answers = self.ask_replicas(digest).await?;
         let bucket = |bucket: BucketDigest| {
             (bucket.start, Sum { values: bucket.values, digest: bucket.digest })
         };

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use quorate_client::{
-    admin::ImageDownload, read::StoredRows, transport::backoff::TransferProgress,
+    Level, admin::ImageDownload, read::StoredRows, transport::backoff::TransferProgress,
 };
 use quorate_protocol::{
     aggregate::Windows,
@@ -94,7 +94,10 @@ pub(super) async fn copy(
             Ok(is_lost) => (is_lost, None),
             Err(Error::Cluster(_)) if ShardReplicas::of(&run.client, shard).is_none() => break,
             // Waiting would not help, and the other shards must still be saved.
-            Err(Error::Cluster(_)) if replicas.are_too_few_sound().await => (true, None),
+            Err(Error::Cluster(_)) if replicas.are_too_few_sound().await => {
+                copy.copy_remains(replicas).await?;
+                (true, None)
+            }
             Err(error) => match run.wait(&mut retries, &copy.progress, error).await {
                 Ok(()) => continue,
                 Err(Error::Cluster(error)) => (true, Some(error)),
@@ -178,6 +181,19 @@ impl ShardCopy<'_> {
         Ok(is_lost?)
     }
 
+    /// Copies what is left of a lost shard that has a single owner, because it still takes writes.
+    /// The earlier files stay if that owner has nothing, or cannot be read.
+    async fn copy_remains(&mut self, replicas: ShardReplicas<'_>) -> Result<(), Error> {
+        let Some(only_copy) = replicas.only_copy() else { return Ok(()) };
+        let earlier = self.index.clone();
+        match self.update(&only_copy).await {
+            Ok(()) if self.index.sum().values > 0 => {}
+            Ok(()) | Err(Error::Cluster(_)) => self.index = earlier,
+            Err(other) => return Err(other),
+        }
+        Ok(())
+    }
+
     async fn update(&mut self, replicas: &ShardReplicas<'_>) -> Result<(), Error> {
         // Nodes store the digest of a finished shard. For any other one it would cost a further
         // read of all values.
@@ -252,7 +268,7 @@ impl ShardCopy<'_> {
             replicas.digests(grid).await?.into_iter().map(|(_, buckets)| buckets).collect();
         for times in plan::plan(&mut pieces, grid, &digests, replicas.quorum()) {
             let position = pieces.iter().map(|piece| piece.file.bytes).sum();
-            pieces.extend(self.copy_piece(times, grid, position).await?);
+            pieces.extend(self.copy_piece(times, replicas.level, grid, position).await?);
             self.index = ShardFileIndex::Rows(pieces.clone());
             self.save().await?;
         }
@@ -265,11 +281,12 @@ impl ShardCopy<'_> {
     async fn copy_piece(
         &self,
         times: Range<i64>,
+        level: Level,
         grid: Windows,
         mut position: u64,
     ) -> Result<Option<RowsFileEntry>, Error> {
         let shard = self.shard;
-        let mut rows = self.run.client.stored_rows(shard, times)?.in_bundles();
+        let mut rows = self.run.client.stored_rows_at(shard, times, level)?.in_bundles();
         let mut file = RowsFile {
             draft: self.target.directory.run(BackupDirectory::draft).await?,
             encoder: RowsFileEncoder::new(grid),

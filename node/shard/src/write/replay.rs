@@ -13,11 +13,18 @@ use quorate_protocol::id::ShardId;
 use crate::{ShardStore, compact::scheduler::log_failure, store::slot::ShardStateSlot};
 
 impl ShardStore {
+    /// Whether fresh batches exceed their budget, so that [`Self::fold_replayed`] may fold.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_over_budget(&self) -> bool {
+        self.inner.budget.used() > self.inner.budget.limit()
+    }
+
     /// Folds the largest shards if fresh batches exceed their budget. The call blocks. `failed`
     /// collects the shards that are not tried again.
     pub fn fold_replayed(&self, failed: &mut BTreeSet<ShardId>) {
         let store = &self.inner;
-        while store.budget.used() > store.budget.limit() {
+        while self.is_over_budget() {
             let slots = store.slots_snapshot();
             let may_fold =
                 |slot: &&Arc<ShardStateSlot>| !failed.contains(&slot.id) && !slot.is_unread();
