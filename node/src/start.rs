@@ -87,7 +87,8 @@ pub enum StartMode {
     /// The node is a member already. It looks for the others at their last addresses.
     Restart,
     /// The node founds a cluster. It joins a running cluster instead if `cluster_file` says that it
-    /// belongs to one, or if the nodes in `members` do. A member also looks for the others at the
+    /// belongs to one, or if the nodes in `members` do. It refuses to start without its data if
+    /// that file says that it was the only member. A member also looks for the others at the
     /// addresses in `members`.
     Bootstrap,
     /// The node asks one of these members, `HOST:PORT` each, or those of its `cluster_file`. A
@@ -203,6 +204,7 @@ impl Node {
         let cluster_name = owner.cluster.clone();
         let name = owner.name().to_owned();
 
+        bootstrap::check_before_opening(&config, &mode, &cluster_name, &name)?;
         let data = DataDir::open(&config.data, Arc::clone(&world.disk))?;
         data.check_rights()?;
         data.check_unshared()?;

@@ -254,6 +254,19 @@ fn a_cluster_grows_and_survives_taken_ports_and_lost_nodes() {
     });
 }
 
+#[test]
+fn a_single_node_begins_afresh_if_its_directory_is_deleted_but_not_if_it_is_empty() {
+    real(async {
+        let user = User::new();
+        user.dev("--dir own").await.interrupt().await;
+        user.run("mv own/n1 disk && mkdir own/n1", 0).await;
+        user.fails("quorate dev --listen 127.0.0.1:0 --dir own", 1, &["cluster.json"]).await;
+
+        user.run("rmdir own/n1", 0).await;
+        user.dev("--dir own").await.interrupt().await;
+    });
+}
+
 /// Follows the manual's page "From one node to three hosts", with free ports of this machine as the
 /// hosts.
 #[test]

@@ -442,6 +442,27 @@ fn a_first_node_that_lost_its_disk_waits_for_members_that_are_down() {
     });
 }
 
+#[test]
+fn a_single_node_without_its_data_founds_no_cluster_even_after_asking_others() {
+    simulated(async {
+        let world = World::new(9_307);
+        let mut machine = world.machine(1);
+        let node = world.start(&machine, StartMode::Bootstrap).await.unwrap();
+        wait_until("the cluster file", async || world.file(&machine).exists()).await;
+        node.shutdown().await;
+        world.wipe(&mut machine);
+
+        for members in [None, Some(addr(2).to_string())] {
+            machine.members = members;
+            let refusal = world.start(&machine, StartMode::Bootstrap).await.err();
+            assert!(matches!(refusal, Some(StartError::OnlyDataMissing { .. })), "{refusal:?}");
+        }
+
+        fs::remove_file(world.file(&machine)).unwrap();
+        world.start(&machine, StartMode::Bootstrap).await.unwrap().shutdown().await;
+    });
+}
+
 /// The first node has lost its cluster file too, and the others were down when it started.
 #[test]
 fn a_second_cluster_takes_no_writes_once_it_has_met_the_first() {
@@ -519,6 +540,44 @@ fn a_client_with_seeds_of_two_clusters_stays_with_one() {
 }
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
+
+#[test]
+fn a_single_node_leaves_an_empty_mount_point_alone_and_says_how_to_begin_afresh() {
+    real(async {
+        let only = NodeId(1);
+        let mut cluster = Processes::start(BINARY, 1).await;
+        let has_database = async |cluster: &Processes| {
+            let listed = cluster.quorate(&["db", "ls"]).await;
+            assert_eq!(listed.code, Some(0), "{}", listed.stderr);
+            listed.stdout.contains("history")
+        };
+        assert_eq!(cluster.quorate(&["db", "create", "history"]).await.code, Some(0));
+
+        let mount_point = cluster.data(only);
+        let disk = cluster.root().join("disk");
+        let start_unmounted = async |cluster: &mut Processes| {
+            cluster.terminate(only).await;
+            fs::rename(&mount_point, &disk).unwrap();
+            fs::create_dir(&mount_point).unwrap();
+            cluster.respawn(only);
+            cluster.gone(only).await;
+            assert_eq!(fs::read_dir(&mount_point).unwrap().count(), 0);
+        };
+
+        start_unmounted(&mut cluster).await;
+        fs::rename(&disk, &mount_point).unwrap();
+        cluster.restart(only).await;
+        assert!(has_database(&cluster).await);
+
+        start_unmounted(&mut cluster).await;
+        let log = cluster.log(only);
+        assert!(log.contains("mount it") && log.contains("delete that file"), "{log}");
+        let file = log.split_whitespace().rfind(|word| word.ends_with("/cluster.json"));
+        fs::remove_file(file.expect(&log)).unwrap();
+        cluster.restart(only).await;
+        assert!(!has_database(&cluster).await);
+    });
+}
 
 /// All nodes were down, the first one's disk was lost, and its operator has started it afresh.
 #[test]

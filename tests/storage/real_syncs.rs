@@ -75,6 +75,7 @@ fn a_node_syncs_its_metadata_journal_shards_hints_and_marks() {
         let mut cluster = Processes::start_with(BINARY, 1, CONFIG).await;
         cluster.kill(ONE).await;
         fs::remove_dir_all(cluster.data(ONE)).unwrap();
+        let _ = fs::remove_file(cluster.pki().join("n1/cluster.json"));
         let file = cluster.root().join("node.trace");
         cluster.restart_under(ONE, &wrapper(&file)).await;
         let client = cluster.client().await;

@@ -7,8 +7,9 @@
 //! because the members of a running cluster keep dialling a node that they have lost.
 //!
 //! Invariants: a node that a running cluster knows founds no other cluster. It waits while a member
-//! in its cluster file does not answer. If no other members are listed anywhere, the node does not
-//! wait.
+//! in its cluster file does not answer. If that file lists no other member, the node refuses to
+//! start, because its disk may just not be mounted. Without the file and without `members`, it
+//! founds a cluster at once.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -85,6 +86,36 @@ impl KnownMembers {
     }
 }
 
+/// Refuses to found a cluster if the cluster file says that the node was the only member of one.
+fn check_was_not_alone(config: &NodeConfig, cluster: &str, name: &str) -> Result<(), StartError> {
+    let Some(path) = &config.cluster_file else { return Ok(()) };
+    match ClusterFile::read(path, cluster, name) {
+        Ok(Some(file)) if file.members.is_empty() => Err(StartError::OnlyDataMissing {
+            data: config.data.clone(),
+            cluster_file: path.clone(),
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses the missing data of a single node before the start creates any file, which would lie in
+/// the way of the disk and make the directory look used.
+pub(super) fn check_before_opening(
+    config: &NodeConfig,
+    mode: &StartMode,
+    cluster: &str,
+    name: &str,
+) -> Result<(), StartError> {
+    let is_missing = |name: &str| matches!(config.data.join(name).try_exists(), Ok(false));
+    let is_empty = ["identity.json", "meta", "journal", "shards"].into_iter().all(is_missing);
+    let has_nobody_to_ask = match mode {
+        StartMode::Bootstrap => config.members.is_none(),
+        StartMode::Restart => true,
+        StartMode::Join(_) => false,
+    };
+    if is_empty && has_nobody_to_ask { check_was_not_alone(config, cluster, name) } else { Ok(()) }
+}
+
 /// Makes a node that has no cluster a member of one. The node founds a new cluster, joins the
 /// cluster that `mode` names, or rejoins the cluster that it belonged to.
 pub(super) async fn enter(
@@ -110,6 +141,9 @@ pub(super) async fn enter(
     };
 
     identity.founder = joined.is_none();
+    if identity.founder {
+        check_was_not_alone(config, &identity.cluster_name, &identity.name)?;
+    }
     let (cluster, node) = match joined {
         Some(joined) => (joined.cluster, joined.node),
         None => (ClusterId(dialer.env().next_u128()), NodeId(1)),

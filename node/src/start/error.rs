@@ -59,6 +59,17 @@ pub enum StartError {
         /// Why that member refuses the node.
         reason: String,
     },
+    /// The data directory is empty, although the node was the only member of a cluster.
+    #[error(
+        "the data directory {} is empty, but {} says that this node has a cluster, so it creates \
+         no new one", data.display(), cluster_file.display()
+    )]
+    OnlyDataMissing {
+        /// The node's data directory.
+        data: PathBuf,
+        /// The file that records the cluster.
+        cluster_file: PathBuf,
+    },
     /// The directory has data, its identity and metadata are lost, and no member of its cluster
     /// answers.
     #[error(
@@ -109,6 +120,11 @@ impl StartError {
                 &["the node will not bootstrap a second cluster: if its disk is just not mounted, \
                  mount it and start the node again"]
             }
+            Self::OnlyDataMissing { .. } => &[
+                "if the disk is not mounted, mount it and start the node again",
+                "to begin afresh without the old data, delete that file and start the node again; \
+                 for a container, run 'quorate reset --accept-loss' on its volume instead",
+            ],
             Self::IdentityLost { .. } => &[
                 "start the other members, and this node with --join HOST:PORT",
                 "if there are none, restore the directory from a backup, or move it away to start \

@@ -76,8 +76,12 @@ pub(super) async fn start(
     let is_ours = |member: &String| {
         member.parse::<SocketAddr>().is_ok_and(|address| addresses.contains(&address))
     };
+    let others = members_in(&remembered);
+    // A user who wants to begin afresh deletes the directory, but a missing disk leaves it empty.
+    let may_be_unmounted = others.is_empty() && data(0).symlink_metadata().is_ok();
     if !order.iter().any(|index| has_identity(&data(*index)))
-        && members_in(&remembered).iter().all(is_ours)
+        && others.iter().all(is_ours)
+        && !may_be_unmounted
     {
         let _ = std::fs::remove_file(remembered);
     }
@@ -120,6 +124,11 @@ pub(super) async fn start(
 /// Waits for a node of the previous run: after `kill -9` of its parent, it needs a moment to shut
 /// down.
 async fn wait_until_unlocked(data: &Path) -> Result<(), Fail> {
+    // The check would create the directory and its lock.
+    if !data.join("LOCK").exists() {
+        return Ok(());
+    }
+
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     // The node itself reports every other error.
     while matches!(DataDir::open(data, Arc::new(SystemDisk)), Err(DataError::Locked(_))) {
