@@ -14,6 +14,7 @@ mod access {
     mod garbage;
     mod grants;
     mod notices;
+    mod private_files;
     pub(crate) mod revoked_certificates;
     mod rotation;
     mod tokens;

@@ -60,7 +60,7 @@ mod vectors;
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_segment::{
-    disk::{Disk, SystemDisk},
+    disk::{Disk, PrivateDisk},
     executor::Executor,
 };
 
@@ -95,7 +95,8 @@ pub struct Spool {
 }
 
 impl Spool {
-    /// A spool in this directory, which is created if it is missing.
+    /// A spool in this directory, which is created if it is missing. Only this user can read the
+    /// spool's files.
     pub fn at(directory: impl Into<PathBuf>) -> Self {
         Self {
             directory: directory.into(),
@@ -104,7 +105,7 @@ impl Spool {
             close_timeout: Duration::from_secs(5),
             writer: WriterConfig::default(),
             create_database: None,
-            disk: Arc::new(SystemDisk),
+            disk: Arc::new(PrivateDisk),
             executor: Executor::Thread,
             is_system_disk: true,
         }

@@ -319,6 +319,17 @@ impl DataDir {
         OWN_ENTRIES.iter().try_for_each(|name| check_rights(&self.join(name), true))
     }
 
+    /// Keeps other users out of the journal and the hints that an earlier release has created. The
+    /// two directories may be the operator's, such as a mount point, so only their entries change.
+    pub(crate) fn make_queues_private(&self) {
+        let is_numbered = |name: &str| name.trim_start_matches("spare-").parse::<u64>().is_ok();
+        for queues in ["journal", "handoff"] {
+            crate::disk::make_entries_private(&self.join(queues), |name| {
+                is_numbered(name) || ["quarantine", crate::marks::FILE].contains(&name)
+            });
+        }
+    }
+
     /// The watch that times all calls of [`Self::disk`].
     pub(crate) const fn watch(&self) -> &DiskWatch {
         &self.watch

@@ -121,7 +121,7 @@ impl NodeEnv {
     pub fn system() -> Self {
         Self {
             env: Env::system(),
-            disk: Arc::new(crate::disk::SystemDisk),
+            disk: Arc::new(crate::disk::PrivateDisk),
             inline: false,
             minor: MINOR,
             writers: None,
@@ -208,6 +208,7 @@ impl Node {
         let data = DataDir::open(&config.data, Arc::clone(&world.disk))?;
         data.check_rights()?;
         data.check_unshared()?;
+        data.make_queues_private();
         let mut identity = salvage::identity(&data, &world, &cluster_name, &name)?;
         if identity.left {
             return Err(StartError::Left { name });

@@ -102,6 +102,15 @@ pub(super) struct LastSpoolRecord {
     pub(super) highest_place: u64,
 }
 
+/// Whether a spool creates an entry of this name in its directory, apart from the lock.
+fn is_spool_entry(entry: &str) -> bool {
+    let is_segment = name::parse(entry.strip_prefix(DAMAGED_PREFIX).unwrap_or(entry)).is_some();
+    let is_unfinished_write = tail::number_of_copy(entry).is_some();
+    is_segment
+        || is_unfinished_write
+        || ["identity", "sent", REFUSED_DIR, RENEWED_FILE].contains(&entry)
+}
+
 impl SpoolDirectory {
     /// Locks the directory, checks that it belongs to the cluster and database in `owner`, and
     /// lists its contents. `max_bytes` is the size limit of the spool.
@@ -124,6 +133,9 @@ impl SpoolDirectory {
             let _ = self.disk.sync_directory(if is_here { Path::new(".") } else { above });
         }
         self.claim(owner)?;
+        if self.is_system_disk {
+            disk::make_entries_private(&self.path, is_spool_entry);
+        }
         self.list(lock, max_bytes)
     }
 

@@ -38,6 +38,7 @@ mod node;
 mod node_ctl;
 mod other_policies;
 mod platform;
+mod private_output;
 mod progress;
 mod ql;
 mod query;

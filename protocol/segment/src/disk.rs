@@ -7,6 +7,7 @@
 
 mod fault;
 mod memory;
+mod private;
 mod replace;
 mod system;
 
@@ -19,6 +20,8 @@ use std::sync::Arc;
 pub use fault::{FaultDisk, Injected};
 #[doc(hidden)]
 pub use memory::{Keep, MemoryDisk};
+#[doc(hidden)]
+pub use private::{PrivateDisk, make_entries_private};
 #[doc(hidden)]
 pub use replace::{directory_of, install, rename, replace_with_mode, write_draft};
 pub use replace::{draft_of, replace};

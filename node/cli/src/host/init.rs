@@ -193,6 +193,9 @@ pub(super) async fn admin_token(client: &Client, name: &str) -> Result<String, F
 }
 
 fn report(args: &InitArgs, host: &HostDirectory, token: Option<&str>) -> Result<(), Fail> {
+    if token.is_some() {
+        crate::private_output::make_output_private();
+    }
     let mut out = Output::new();
     let pki = host.pki();
     if args.json {

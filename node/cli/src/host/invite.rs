@@ -3,13 +3,12 @@
 //! Invariants: standard output has only the invitation. The cluster learns of the certificate
 //! before anybody has its key, so that it can be revoked by name; if that fails, a warning says so.
 
-use std::{io::stdout, path::PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use quorate_certs::{Authority, Bearer, Credentials, Role, Serial, files::CA_KEY};
 use quorate_client::{Client, Env, Error};
 use quorate_protocol::definition::{Certificate, Edit};
-use rustix::fs::{FileType, Mode, fchmod, fstat};
 use serde_json::json;
 
 use super::{
@@ -128,11 +127,7 @@ pub(crate) async fn run(args: InviteArgs, env: Env) -> Result<(), Fail> {
     };
     let line = args.connect.with(&env, invite).await?;
 
-    // The shell has created the file of a redirection for everybody to read.
-    if fstat(stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_file()) {
-        let _ = fchmod(stdout(), Mode::RUSR | Mode::WUSR);
-    }
-
+    crate::private_output::make_output_private();
     let mut out = Output::new();
     if args.connect.json {
         out.json(&json!({"name": name, "invitation": line}))?

@@ -101,6 +101,9 @@ pub(super) async fn run(args: CreateTokenArgs, env: Env) -> Result<(), Fail> {
     };
     let (secret, is_first) = connect.with(&env, create).await?;
 
+    if secret.is_some() {
+        crate::private_output::make_output_private();
+    }
     let mut out = Output::new();
     if connect.json {
         out.json(&match &secret {

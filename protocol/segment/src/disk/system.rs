@@ -24,23 +24,28 @@ mod windows;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemDisk;
 
+/// The options that open a file in this way.
+pub(super) fn options(how: Open) -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.read(true);
+    match how {
+        Open::Read => {}
+        Open::Existing => {
+            options.write(true);
+        }
+        Open::Create => {
+            options.write(true).create(true).truncate(false);
+        }
+        Open::CreateNew => {
+            options.write(true).create_new(true);
+        }
+    }
+    options
+}
+
 impl Disk for SystemDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
-        let mut options = OpenOptions::new();
-        options.read(true);
-        match how {
-            Open::Read => {}
-            Open::Existing => {
-                options.write(true);
-            }
-            Open::Create => {
-                options.write(true).create(true).truncate(false);
-            }
-            Open::CreateNew => {
-                options.write(true).create_new(true);
-            }
-        }
-        Ok(Arc::new(options.open(path)?))
+        Ok(Arc::new(options(how).open(path)?))
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
