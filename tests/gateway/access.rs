@@ -155,6 +155,11 @@ fn no_foreign_page_hides_points_behind_a_new_policy() {
         let beside = query("GET", &create("y", ""), "").header("Sec-Fetch-Site", "cross-site");
         assert_eq!(status(beside).await, 200);
         assert_eq!(status(query("GET", &create("x", "DEFAULT"), "")).await, 200);
+
+        // The metrics have the names of databases.
+        let metrics = || Request::new("GET /metrics");
+        assert_eq!(status(metrics().header("Sec-Fetch-Site", "cross-site")).await, 403);
+        assert_eq!(status(metrics().header("Host", "scraped.test")).await, 200);
     });
 }
 

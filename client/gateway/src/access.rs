@@ -36,7 +36,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use hyper::{HeaderMap, Method, StatusCode, header::HOST, http::uri::Authority};
+use hyper::{HeaderMap, Method, StatusCode};
 use quorate_client::{Access as Rights, Client, ClusterMap, Token};
 use quorate_influxql::{Name, Owner};
 use quorate_protocol::id::MetaIndex;
@@ -44,7 +44,12 @@ use tokio::{sync::watch, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::browser::is_browser;
-use self::{passwords::PasswordVerifier, token_cache::TokenCache};
+pub use self::browser::is_foreign_page;
+use self::{
+    browser::{is_own_host, is_own_origin},
+    passwords::PasswordVerifier,
+    token_cache::TokenCache,
+};
 use crate::{
     config::GatewayConfig,
     http::{parameters::RequestParameters, refusal::HttpRefusal},
@@ -196,7 +201,7 @@ impl AccessControl {
         parameters: &RequestParameters,
     ) -> Result<CallerIdentity, HttpRefusal> {
         if self.open {
-            let is_foreign = is_browser(method, headers) && !self.is_own_origin(headers);
+            let is_foreign = is_foreign_page(method, headers, &self.allowed_hosts);
             return Ok(if is_foreign {
                 CallerIdentity::ForeignPage
             } else {
@@ -234,39 +239,18 @@ impl AccessControl {
         method: &Method,
         headers: &HeaderMap,
     ) -> Result<CallerIdentity, HttpRefusal> {
-        let is_foreign = is_browser(method, headers) && !self.is_own_origin(headers);
+        let is_foreign = is_foreign_page(method, headers, &self.allowed_hosts);
         if !is_local_request(peer, headers, self.trusts_local_proxies)
-            || (browser::is_from_page(headers) && !self.is_own_origin(headers))
+            || (browser::is_from_page(headers) && !is_own_origin(headers, &self.allowed_hosts))
         {
             return Err(HttpRefusal::unauthorised(NO_TOKENS));
         }
 
         // A browser names the origin of every POST, so POST requests have been checked already.
-        if method != Method::POST && !self.is_own_host(headers) {
+        if method != Method::POST && !is_own_host(headers, &self.allowed_hosts) {
             return Err(HttpRefusal::unauthorised(FOREIGN_HOST));
         }
         Ok(if is_foreign { CallerIdentity::ForeignPage } else { CallerIdentity::Anybody })
-    }
-
-    /// Whether the headers give no sign that the request comes from a page other than the gateway's
-    /// own.
-    fn is_own_origin(&self, headers: &HeaderMap) -> bool {
-        self.is_own_host(headers) && !browser::is_from_other_origin(headers)
-    }
-
-    /// Whether the `Host` header is absent, or names a host that no attacker controls. This defends
-    /// against DNS rebinding: anybody can make a name resolve to 127.0.0.1, and for an image from
-    /// such a name a browser sends neither `Origin` nor `Sec-Fetch-Site`.
-    fn is_own_host(&self, headers: &HeaderMap) -> bool {
-        headers.get_all(HOST).iter().filter(|host| !host.is_empty()).all(|host| {
-            let Ok(authority) = Authority::try_from(host.as_bytes()) else { return false };
-            let name = authority.host();
-            let is = |own: &str| own.eq_ignore_ascii_case(name) || authority == *own;
-            let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
-            address.is_ok_and(|address| address.is_loopback())
-                || is("localhost")
-                || self.allowed_hosts.iter().any(|own| is(own))
-        })
     }
 }
 

@@ -51,6 +51,8 @@ mod sockets;
 mod store;
 mod write;
 
+#[doc(hidden)]
+pub use access::is_foreign_page;
 pub use address::ListenAddress;
 pub use config::{GATEWAY_SOURCE, GatewayConfig};
 pub use error::{GatewayError, TlsError};

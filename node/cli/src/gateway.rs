@@ -225,6 +225,7 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
 
     // The metrics recorder starts before the client, so that it counts from the beginning.
     let http = MetricsServer::start(args.http, HttpConfig::default()).await?;
+    http.allow_hosts(&config.allowed_hosts);
     let client = args.cluster.open_lazy(&env, config.client_config())?;
     http.watch(HealthSubject::Gateway(client.clone(), config.consistency));
     let is_tls = config.tls_cert.is_some();

@@ -1,7 +1,8 @@
 //! Collects the metrics of the process, and serves `/metrics`, `/health` and `/ready` over HTTP/1.1
 //! on the same machine. A gateway serves the same metrics to other machines.
 //!
-//! Invariants: only loopback addresses, because there is no TLS and no authentication. Each
+//! Invariants: only loopback addresses, because there is no TLS and no authentication. A foreign
+//! web page learns no more than the status of the probes, by the same rule as in a gateway. Each
 //! connection has one request, with limits for its size and time. At most
 //! [`HttpConfig::max_connections`] are open; others wait in the kernel's queue. A request that is
 //! not HTTP is closed and costs nothing else.
@@ -13,7 +14,12 @@ mod subject;
 #[cfg(test)]
 mod tests;
 
-use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use arc_swap::ArcSwapOption;
 use hyper::{server::conn::http1, service::service_fn};
@@ -68,6 +74,8 @@ struct MonitoringSource {
     /// The node or gateway whose health is reported. It changes at each start, and once that has
     /// finished.
     subject: ArcSwapOption<HealthSubject>,
+    /// The gateway's setting of that name.
+    allowed_hosts: OnceLock<Vec<String>>,
 }
 
 impl MonitoringSource {
@@ -145,6 +153,7 @@ impl MetricsServer {
             transient,
             config,
             subject: ArcSwapOption::empty(),
+            allowed_hosts: OnceLock::new(),
         });
         let task = tokio::spawn(accept_all(listener, Arc::clone(&source)));
         Self { addr, source, task }
@@ -153,6 +162,11 @@ impl MetricsServer {
     /// The address on which the server listens.
     pub(crate) const fn addr(&self) -> Option<SocketAddr> {
         self.addr
+    }
+
+    /// Lets browsers use these names beside `localhost`. Calls after the first are ignored.
+    pub(crate) fn allow_hosts(&self, names: &[String]) {
+        let _ = self.source.allowed_hosts.set(names.to_vec());
     }
 
     /// Lets a gateway serve the metrics on its own port.
@@ -212,7 +226,8 @@ async fn accept(
 async fn serve_one(stream: TcpStream, _slot: OwnedSemaphorePermit, source: Arc<MonitoringSource>) {
     let config = source.config.clone();
     let service = service_fn(|request| {
-        let answer = answer::answer(&source, request.method(), request.uri().path());
+        let answer =
+            answer::answer(&source, request.method(), request.uri().path(), request.headers());
         async { Ok::<_, Infallible>(answer) }
     });
     let served = http1::Builder::new()

@@ -234,7 +234,9 @@ async fn serve(
     let mut http = None;
     if settings.node.http.is_some() || settings.hosted.gateway.is_some() {
         let limits = settings.node.http_limits.clone();
-        http = Some(MetricsServer::start(settings.node.http, limits).await?);
+        let server = MetricsServer::start(settings.node.http, limits).await?;
+        server.allow_hosts(&settings.hosted.gateway_settings.allowed_hosts);
+        http = Some(server);
     }
     let mut is_first = true;
     while let Some(again) =

@@ -10,9 +10,12 @@
 //! Invariant: a page cannot make its request look like a program's. It can change `Accept-Language`
 //! but cannot remove it, and it can set neither `Connection` nor a header that begins with `Sec-`.
 
+use std::net::IpAddr;
+
 use hyper::{
     HeaderMap, Method,
     header::{ACCEPT_LANGUAGE, CONNECTION, HOST, ORIGIN, REFERER, USER_AGENT},
+    http::uri::Authority,
 };
 
 const FETCH_SITE_HEADER: &str = "sec-fetch-site";
@@ -33,6 +36,33 @@ pub(crate) fn is_browser(method: &Method, headers: &HeaderMap) -> bool {
     let has_language =
         headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key("sec-fetch-mode");
     headers.contains_key(FETCH_SITE_HEADER) || has_language || agent.starts_with(b"Mozilla/")
+}
+
+/// Whether a browser may have sent a request for a page other than the server's own.
+/// `allowed_hosts` has the server's names beside `localhost` and loopback addresses.
+#[must_use]
+pub fn is_foreign_page(method: &Method, headers: &HeaderMap, allowed_hosts: &[String]) -> bool {
+    is_browser(method, headers) && !is_own_origin(headers, allowed_hosts)
+}
+
+/// Whether the headers give no sign that the request comes from a page other than the server's own.
+pub(super) fn is_own_origin(headers: &HeaderMap, allowed_hosts: &[String]) -> bool {
+    is_own_host(headers, allowed_hosts) && !is_from_other_origin(headers)
+}
+
+/// Whether the `Host` header is absent, or names a host that no attacker controls. This defends
+/// against DNS rebinding: anybody can make a name resolve to 127.0.0.1, and for an image from such
+/// a name a browser sends neither `Origin` nor `Sec-Fetch-Site`.
+pub(super) fn is_own_host(headers: &HeaderMap, allowed_hosts: &[String]) -> bool {
+    headers.get_all(HOST).iter().filter(|host| !host.is_empty()).all(|host| {
+        let Ok(authority) = Authority::try_from(host.as_bytes()) else { return false };
+        let name = authority.host();
+        let is = |own: &str| own.eq_ignore_ascii_case(name) || authority == *own;
+        let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
+        address.is_ok_and(|address| address.is_loopback())
+            || is("localhost")
+            || allowed_hosts.iter().any(|own| is(own))
+    })
 }
 
 /// Whether the headers show that a request comes from a page whose origin is not the request's

@@ -4,7 +4,7 @@ use std::{fmt::Debug, marker::PhantomData};
 
 use hyper::{
     StatusCode,
-    header::{AUTHORIZATION, HeaderName, HeaderValue},
+    header::{AUTHORIZATION, HOST, HeaderName, HeaderValue},
 };
 use quorate_client::{Database, DatabaseId, TokenNews, token_hash};
 use quorate_protocol::id::{MetaIndex, PolicyId};

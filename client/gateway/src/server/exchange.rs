@@ -330,6 +330,7 @@ fn metrics_answer(
     shared: &SharedGatewayState,
     caller: &CallerIdentity,
 ) -> Result<HttpAnswer, HttpRefusal> {
+    caller.may_query()?;
     caller.may_monitor()?;
     let page = shared.metrics.get();
     let page = page.ok_or_else(|| HttpRefusal::missing("this program serves no metrics"))?;

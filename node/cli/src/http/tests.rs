@@ -60,6 +60,33 @@ async fn answers_what_it_knows() {
 }
 
 #[tokio::test]
+async fn a_foreign_page_learns_only_the_status_and_programs_may_use_any_name() {
+    let (http, _recorder) = server().await;
+    http.allow_hosts(&["proxy.example".to_owned()]);
+    let browser = "User-Agent: Mozilla/5.0\r\nAccept-Language: en";
+    for (host, headers, is_foreign) in [
+        ("page.example", browser, true),
+        ("127.0.0.1:7180", "Sec-Fetch-Site: cross-site", true),
+        ("localhost:7180", browser, false),
+        ("proxy.example", browser, false),
+        ("node.example", "User-Agent: Prometheus/3.5.0", false),
+        ("10.0.0.7:7180", "User-Agent: kube-probe/1.31", false),
+    ] {
+        let get = async |path: &str| {
+            let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n\r\n");
+            send(http.addr().unwrap(), request.as_bytes()).await
+        };
+        let status = if is_foreign { "403" } else { "200" };
+        assert_eq!(get("/metrics").await.split(' ').nth(1), Some(status), "{host}");
+        for path in ["/health", "/ready"] {
+            let answer = get(path).await;
+            assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
+            assert_eq!(answer.contains("starting"), !is_foreign, "{host}: {answer}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_gateway_without_a_node_is_as_well_as_its_client() {
     let (http, _recorder) = server().await;
     // Takes packets and answers none.
