@@ -115,6 +115,7 @@ fn the_parameters_of_a_url_are_sent_and_its_password_is_hidden() {
         assert!(gateway.log().contains("p=[REDACTED]"), "{}", gateway.log());
         for text in [notice().await, gateway.log(), cluster.log(cluster.ids()[0])] {
             assert!(!text.contains("hunter2") && !text.contains("@home"), "{text}");
+            assert!(!text.contains("/relay"), "{text}");
         }
     });
 }
@@ -123,7 +124,8 @@ fn the_parameters_of_a_url_are_sent_and_its_password_is_hidden() {
 fn a_url_is_divided_rightly_whatever_its_password_contains() {
     for (url, parts, shown) in [
         ("http://h", ("", "h", 80, ""), "http://h"),
-        ("https://[::1]/a?rp=x#y", ("", "::1", 443, "rp=x"), "https://[::1]/a?rp=x#y"),
+        ("https://[::1]/a?rp=x#y", ("", "::1", 443, "rp=x"), "https://[::1]/[REDACTED]?rp=x"),
+        ("http://h:2/hook/f00d#y", ("", "h", 2, ""), "http://h:2/[REDACTED]"),
         ("udp://[fe80::1%lo]:1", ("", "fe80::1%lo", 1, ""), "udp://[fe80::1%lo]:1"),
         ("http://me:1/a@b?#@h:2", ("me:1/a@b?#", "h", 2, ""), "http://[REDACTED]@h:2"),
         ("http://me:a?b=c@h:2", ("me:a?b=c", "h", 2, ""), "http://[REDACTED]@h:2"),

@@ -132,17 +132,26 @@ fn host_and_port(authority: &str) -> Result<(&str, Option<u16>), InvalidUrl> {
     Ok((host, Some(port.ok_or(INVALID_PORT)?)))
 }
 
-/// Returns a URL with any credentials redacted, whether they stand before the `@` or among its
-/// parameters. The URL need not be valid.
+/// Returns a URL with any credentials redacted, whether they stand before the `@`, in its path or
+/// among its parameters. The URL need not be valid.
 #[must_use]
 pub fn without_login(url: &str) -> String {
     let scheme = url.find("://").filter(|at| url[..*at].chars().all(char::is_alphanumeric));
     let (scheme, rest) = url.split_at(scheme.map_or(0, |at| at + "://".len()));
     let Ok((login, rest)) = split_login(rest) else { return format!("{scheme}{REDACTED}") };
     let login = login.map(|_| format!("{REDACTED}@")).unwrap_or_default();
-    let Some((place, parameters)) = rest.split_once('?') else {
-        return format!("{scheme}{login}{rest}");
+
+    // A fragment is never sent, and webhooks have their secret in the path.
+    let rest = rest.split_once('#').map_or(rest, |(sent, _)| sent);
+    let (place, parameters) = rest.split_once('?').unwrap_or((rest, ""));
+    let place = match place.split_once('/') {
+        Some((authority, path)) if !path.is_empty() => format!("{authority}/{REDACTED}"),
+        _ => place.to_owned(),
     };
+    if parameters.is_empty() {
+        return format!("{scheme}{login}{place}");
+    }
+
     let shown = parameters.split('&').map(|parameter| match parameter.split_once('=') {
         Some((name, _)) if PUBLIC_PARAMETERS.contains(&name) => parameter.to_owned(),
         Some((name, _)) => format!("{name}={REDACTED}"),

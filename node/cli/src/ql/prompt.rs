@@ -62,8 +62,7 @@ pub(super) async fn run(session: &mut QlSession) -> Result<(), Fail> {
         };
 
         let lower = line.to_ascii_lowercase();
-        let may_have_secret = lower.contains("password")
-            || (lower.contains("destinations") && lower.contains(['@', '?']));
+        let may_have_secret = lower.contains("password") || lower.contains("destinations");
         if !may_have_secret {
             let _ = editor.add_history_entry(line.trim());
         }
