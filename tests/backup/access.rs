@@ -1,9 +1,13 @@
-//! An older snapshot gives no right back that a newer one knows to be revoked.
+//! A restore opens nothing, and an older snapshot gives no right back that a newer one knows to be
+//! revoked.
 
 use std::task::Poll;
 
 use quorate_client::admin::{Change, GrantScope};
-use quorate_protocol::definition::Edit;
+use quorate_protocol::{
+    definition::{Certificate, Edit},
+    grant::OTHERS,
+};
 use quorate_tests::harness::ql::ql;
 
 use super::*;
@@ -80,6 +84,130 @@ fn an_older_snapshot_gives_back_only_the_rights_that_went_with_a_dropped_databas
         assert_eq!(readers(&client, "kept").await, "ann joe root token app");
         assert_eq!(readers(&client, "gone").await, "ann root token app");
         new.finish().await;
+    });
+}
+
+/// The serial numbers that a cluster refuses, each of which is one byte.
+async fn revoked(client: &Client) -> Vec<u8> {
+    let definitions = client.admin().definitions().await.unwrap();
+    let revoked = definitions.certificates().filter(|certificate| certificate.is_revoked);
+    revoked.map(|certificate| certificate.serial[0]).collect()
+}
+
+async fn record(client: &Client, serial: u8, is_revoked: bool) {
+    let certificate = Certificate { serial: vec![serial], name: String::new(), is_revoked };
+    client.admin().define(Edit::RecordCertificate(certificate)).await.unwrap();
+}
+
+#[test]
+fn every_restore_applies_the_revocations_of_the_newest_undamaged_snapshot() {
+    simulated(async {
+        let mut old = Cluster::simulated(1, 7_710).await;
+        let dir = TempDir::new().unwrap();
+        let client = old.client().await;
+        create_database(&client, DATABASE, 1).await;
+        record(&client, 9, false).await;
+        for serial in 1..=3 {
+            record(&client, serial, true).await;
+            back_up(&client, &dir).await;
+        }
+        old.finish().await;
+
+        let snapshots = fs::read_dir(dir.path().join("snapshots")).unwrap();
+        let newest = snapshots.map(|entry| entry.unwrap().path()).max().unwrap();
+        fs::write(newest, "damaged").unwrap();
+
+        for is_used in [false, true] {
+            let mut new = Cluster::simulated(1, 7_711).await;
+            let client = new.client().await;
+            let mut options = RestoreOptions { snapshot: Some(1), ..RestoreOptions::default() };
+            if is_used {
+                create_database(&client, "test", 1).await;
+                options = RestoreOptions { snapshot: Some(1), ..named("copy") };
+            }
+            record(&client, 7, true).await;
+            restore(&client, dir.path(), options).await.unwrap();
+            assert_eq!(revoked(&client).await, [1, 2, 7]);
+            new.finish().await;
+        }
+    });
+}
+
+/// What a cluster has done before a restore.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Past {
+    Nothing,
+    Database,
+    GrantsToOthers,
+    GrantsToApp,
+    DefaultGrants,
+}
+
+#[test]
+fn no_restore_lets_a_client_in_that_neither_cluster_has_let_in_or_takes_a_grant_away() {
+    let grant = async |client: &Client, name: &str, database: Option<&str>| {
+        let database = database.map(str::to_owned);
+        let change = Change::Grant { client: name.to_owned(), database, access: Access::ALL };
+        client.admin().change_metadata(change).await.unwrap();
+    };
+    simulated(async {
+        let mut old = Cluster::simulated(1, 7_712).await;
+        let dir = TempDir::new().unwrap();
+        let client = old.client().await;
+        for database in ["home", DATABASE] {
+            create_database(&client, database, 1).await;
+        }
+        grant(&client, "app", Some("home")).await;
+        back_up(&client, &dir).await;
+
+        // Its own cluster has lifted the limit since.
+        let lift = Change::ForgetGrants { client: "app".to_owned() };
+        client.admin().change_metadata(lift).await.unwrap();
+        restore(&client, dir.path(), named("own")).await.unwrap();
+        old.finish().await;
+
+        let pasts = [
+            Past::Nothing,
+            Past::Database,
+            Past::GrantsToOthers,
+            Past::GrantsToApp,
+            Past::DefaultGrants,
+        ];
+        for past in pasts {
+            let mut new = Cluster::simulated(1, 7_713).await;
+            let client = new.client().await;
+            if !matches!(past, Past::Nothing | Past::GrantsToOthers) {
+                create_database(&client, "test", 1).await;
+            }
+            match past {
+                Past::Nothing | Past::Database => {}
+                Past::GrantsToOthers => grant(&client, "cut", None).await,
+                Past::GrantsToApp => grant(&client, "app", Some("test")).await,
+                Past::DefaultGrants => grant(&client, OTHERS, Some("test")).await,
+            }
+
+            let with_grants = RestoreOptions { with_grants: true, ..named("granted") };
+            for options in [RestoreOptions::default(), named("copy"), with_grants] {
+                let name = options.rename.clone().unwrap_or_else(|| DATABASE.to_owned());
+                let before = client.admin().grants(TIME_LIMIT).await.unwrap();
+                let databases = client.map().databases.len();
+                let restored = restore(&client, dir.path(), options).await;
+
+                if matches!(past, Past::Database | Past::GrantsToOthers) {
+                    assert!(matches!(restored, Err(Error::Unlimited(_))), "{past:?}: {restored:?}");
+                    assert_eq!(client.map().databases.len(), databases);
+                    continue;
+                }
+                restored.unwrap();
+                let id = client.map().database_named(&name).unwrap().id;
+                let after = client.admin().grants(TIME_LIMIT).await.unwrap();
+                let of = |name: &str| after.iter().find(|grants| grants.client == name);
+                let of_app = of("app").or_else(|| of(OTHERS)).unwrap();
+                assert_eq!(of_app.access(id), Access::NONE, "{past:?}: {name}");
+                assert!(before.iter().all(|grants| after.contains(grants)), "{past:?}: {after:?}");
+            }
+            new.finish().await;
+        }
     });
 }
 

@@ -47,6 +47,29 @@ async fn kill(mut command: Child) {
 }
 
 #[test]
+fn the_advice_of_a_restore_that_would_lift_a_limit_runs() {
+    real(async {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().to_str().unwrap();
+        let old = Processes::start(BINARY, 1).await;
+        for line in ["db create home", "db create payroll", "grant app home", "grant * home"] {
+            succeeded(old.quorate(&line.split(' ').collect::<Vec<_>>()).await);
+        }
+        succeeded(old.quorate(&["backup", path]).await);
+
+        for verb in ["revoke", "grant"] {
+            let new = Processes::start(BINARY, 1).await;
+            succeeded(new.quorate(&["db", "create", "test"]).await);
+            let refusal = new.quorate(&["restore", path]).await.stderr;
+            let advice = refusal.split_once(&format!("'quorate {verb} ")).expect(&refusal).1;
+            let flag = advice.split(' ').next().unwrap();
+            succeeded(new.quorate(&[verb, flag, "*"]).await);
+            succeeded(new.quorate(&["restore", path, "--with-grants"]).await);
+        }
+    });
+}
+
+#[test]
 #[ignore = "slow"]
 fn five_nodes_under_load_are_restored_into_three_although_commands_and_nodes_are_killed() {
     real(async {

@@ -29,6 +29,7 @@ use crate::{
     directory::{BackupDirectory, blocking},
     error::Error,
     format::{ShardEntry, SnapshotManifest, shards},
+    restore::guard::revoked_in,
     snapshot::Snapshot,
     transfer::{CALL_TIMEOUT, Phase, SHARDS_AT_ONCE, Transfer, TransferRun},
 };
@@ -105,7 +106,9 @@ pub async fn backup(
 
     let manifest = manifest(metadata, &copies, &due);
     let only = options.database.clone();
-    let manifest = SnapshotManifest { began_ns, only, copied_bytes: run.bytes(), ..manifest };
+    let revoked = Some(run.retry(|| revoked_in(client)).await?);
+    let copied_bytes = run.bytes();
+    let manifest = SnapshotManifest { began_ns, only, copied_bytes, revoked, ..manifest };
     let number = target.number;
     let mut snapshot = Snapshot { dropped_databases, ..Snapshot::of(number, &manifest) };
     for lost in &mut snapshot.lost {

@@ -85,6 +85,13 @@ pub enum Error {
     /// A restore would overwrite this database.
     #[error("database {0:?} exists, and a restore never overwrites one")]
     Exists(String),
+    /// The snapshot limits these clients, and the cluster has no grants for them, so they could use
+    /// all restored data. Nothing was changed.
+    #[error(
+        "the snapshot limits the clients {0:?}, but this cluster would let them use all restored \
+         data, so nothing was restored"
+    )]
+    Unlimited(Vec<String>),
     /// An unfinished restore of other data has reserved the name of a database.
     #[error("database {name:?} is being restored from another snapshot")]
     Reserved {
@@ -201,6 +208,19 @@ impl Error {
                     "continue with that --snapshot".to_owned(),
                     format!(
                         "or abandon the unfinished restore with 'quorate db drop {working_name}'"
+                    ),
+                ];
+            }
+            Self::Unlimited(clients) => {
+                let client = shell::operand(clients.first().map_or("CLIENT", String::as_str));
+                return vec![
+                    format!(
+                        "limit each client, as with 'quorate revoke --everything {client}', and \
+                         restore with --with-grants, which gives it its old rights"
+                    ),
+                    format!(
+                        "or allow it everything with 'quorate grant --all-databases {client}', and \
+                         restore again"
                     ),
                 ];
             }

@@ -19,7 +19,7 @@ use std::{fmt, path::Path, sync::Arc};
 use quorate_protocol::{
     aggregate::Windows,
     cold::ColdSort,
-    definition::Definition,
+    definition::{Certificate, Definition},
     id::ShardId,
     map::{Database, Group, Policy},
     restore::Metadata,
@@ -69,6 +69,10 @@ pub(crate) struct SnapshotManifest {
     /// is not read back.
     #[serde(skip)]
     pub(crate) has_later_images: bool,
+    /// The revoked certificates, ascending by serial number. They follow all other lists, where
+    /// versions up to 0.1.11 skip them. The snapshots of those versions have `None`.
+    #[serde(skip)]
+    pub(crate) revoked: Option<Vec<Certificate>>,
 }
 
 impl SnapshotManifest {
@@ -79,57 +83,68 @@ impl SnapshotManifest {
     /// Encodes the manifest's file, in the earliest format that holds everything.
     pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
         let Metadata { schemas, definitions, query_states, deletions, .. } = &self.metadata;
+        // Version 0.1.5 cannot read the records of growth, but skips what follows the last list. So
+        // it restores all the rest.
         let (growth, others): (Vec<_>, Vec<_>) =
             definitions.iter().partition(|definition| definition.is_growth());
-        if !growth.is_empty() {
-            // Version 0.1.5 cannot read these records, but skips what follows the last list. So it
-            // restores all the rest.
-            return seal_as(
-                FORMAT_NEWEST,
-                &(self, &self.lost, schemas, others, query_states, growth),
-            );
-        }
-        if self.has_later_images
-            || deletions.iter().any(|deletion| deletion.retired_bound().is_some())
-        {
-            return seal_as(FORMAT_NEWEST, &(self, &self.lost, schemas, definitions, query_states));
-        }
-        if !query_states.is_empty()
-            || deletions.iter().any(|deletion| deletion.request.dropped_in().is_some())
-        {
-            return seal_as(
-                FORMAT_WITH_STATES,
-                &(self, &self.lost, schemas, definitions, query_states),
-            );
+
+        let has_bound = deletions.iter().any(|deletion| deletion.retired_bound().is_some());
+        let has_drop = deletions.iter().any(|deletion| deletion.request.dropped_in().is_some());
+        let is_newest = !growth.is_empty() || self.has_later_images || has_bound;
+        if is_newest || !query_states.is_empty() || has_drop {
+            let format = if is_newest { FORMAT_NEWEST } else { FORMAT_WITH_STATES };
+            let lists = (self, &self.lost, schemas, others, query_states);
+            return if growth.is_empty() && self.revoked.is_none() {
+                seal_as(format, &lists)
+            } else {
+                self.seal_lists(format, &(lists, growth))
+            };
         }
         if !schemas.is_empty() || !definitions.is_empty() {
-            return seal_as(FORMAT_EXTENDED, &(self, &self.lost, schemas, definitions));
+            return self.seal_lists(FORMAT_EXTENDED, &(self, &self.lost, schemas, definitions));
         }
-        if self.lost.is_empty() { seal(self) } else { seal(&(self, &self.lost)) }
+        if self.lost.is_empty() {
+            self.seal_lists(FORMAT, self)
+        } else {
+            self.seal_lists(FORMAT, &(self, &self.lost))
+        }
+    }
+
+    /// Encodes the lists of a format, followed by the revocations.
+    fn seal_lists(&self, format: u32, lists: &impl Serialize) -> std::io::Result<Vec<u8>> {
+        match &self.revoked {
+            Some(revoked) => seal_as(format, &(lists, revoked)),
+            None => seal_as(format, lists),
+        }
     }
 
     /// Reads the file of a complete or an incomplete snapshot.
     pub(crate) fn unseal(file: &[u8], path: &Path, is_complete: bool) -> Result<Self, Error> {
-        let opened = open(file, path)?;
-        if let (FORMAT_WITH_STATES | FORMAT_NEWEST, record) = opened {
-            let (lists, rest): ((Self, _, _, Vec<Arc<Definition>>, _), _) = take(record, path)?;
-            let (manifest, lost, schemas, mut definitions, query_states) = lists;
-            if !rest.is_empty() {
-                definitions.extend(decode::<Vec<Arc<Definition>>>(rest, path)?);
-            }
-            let metadata = Metadata { schemas, definitions, query_states, ..manifest.metadata };
-            return Ok(Self { metadata, lost, ..manifest });
+        let (format, record) = open(file, path)?;
+        if !(FORMAT..=FORMAT_NEWEST).contains(&format) {
+            return Err(Error::Newer(path.to_owned()));
         }
-        if let (FORMAT_EXTENDED, record) = opened {
-            let (manifest, lost, schemas, definitions): (Self, _, _, _) = decode(record, path)?;
-            let metadata = Metadata { schemas, definitions, ..manifest.metadata };
-            return Ok(Self { metadata, lost, ..manifest });
+
+        let (mut manifest, mut rest): (Self, _) = take(record, path)?;
+        if format >= FORMAT_EXTENDED || !is_complete {
+            (manifest.lost, rest) = take(rest, path)?;
         }
-        if is_complete {
-            return unseal(file, path);
+        let metadata = &mut manifest.metadata;
+        if format >= FORMAT_EXTENDED {
+            ((metadata.schemas, metadata.definitions), rest) = take(rest, path)?;
         }
-        let (manifest, lost) = unseal(file, path)?;
-        Ok(Self { lost, ..manifest })
+        if format >= FORMAT_WITH_STATES {
+            (metadata.query_states, rest) = take(rest, path)?;
+        }
+        if format >= FORMAT_WITH_STATES && !rest.is_empty() {
+            let growth: Vec<Arc<Definition>>;
+            (growth, rest) = take(rest, path)?;
+            metadata.definitions.extend(growth);
+        }
+        if !rest.is_empty() {
+            manifest.revoked = Some(decode(rest, path)?);
+        }
+        Ok(manifest)
     }
 }
 

@@ -10,6 +10,7 @@
 
 mod access;
 mod choose;
+pub(crate) mod guard;
 mod load;
 mod replicas;
 
@@ -19,6 +20,7 @@ use futures_util::{StreamExt, stream};
 use quorate_client::{Client, admin, error::Code};
 use quorate_protocol::{
     boxed,
+    definition::Certificate,
     map::{ClusterMap, Database, Group, Policy},
     restore::{Metadata, Unfinished, is_new},
 };
@@ -110,6 +112,9 @@ pub struct Restore {
     selection: RestoreSelection,
     options: RestoreOptions,
     is_new_cluster: bool,
+    /// Whether the snapshot is of this very cluster, whose access has been decided since.
+    is_same_cluster: bool,
+    revocations: Option<Vec<Certificate>>,
 }
 
 impl Restore {
@@ -118,7 +123,8 @@ impl Restore {
     ///
     /// # Errors
     /// There is no such snapshot, a file of it is missing or damaged, or a name is taken. Or the
-    /// snapshot has files of shards that a member of the cluster is too old to read.
+    /// snapshot has files of shards that a member of the cluster is too old to read, or limits
+    /// clients that the cluster would not limit.
     #[boxed]
     pub async fn prepare(
         client: &Client,
@@ -147,8 +153,16 @@ impl Restore {
         let is_new_cluster =
             is_new(&map) || (may_be_new && run.retry(|| client.admin().stay_new()).await?);
 
-        let restore = Self { run, selection, options, is_new_cluster };
+        let number = selection.snapshot.number;
+        let reading =
+            selection.directory.run(move |directory| guard::read_revocations(directory, number));
+        let revocations = reading.await?;
+
+        let is_same_cluster = map.cluster == selection.metadata.cluster;
+        let restore =
+            Self { run, selection, options, is_new_cluster, is_same_cluster, revocations };
         restore.sources().try_for_each(|source| restore.check_name(&map, source))?;
+        restore.check_limits().await?;
         Ok(restore)
     }
 
@@ -182,6 +196,23 @@ impl Restore {
         has_access && !self.is_new_cluster
     }
 
+    /// The certificates that the restore revokes: those of the newest undamaged snapshot in the
+    /// directory, whichever one is restored. It is `None` if only versions up to 0.1.11 have
+    /// written the directory, because they have saved no revocations.
+    #[must_use]
+    pub fn revocations(&self) -> Option<&[Certificate]> {
+        self.revocations.as_deref()
+    }
+
+    /// Whether the snapshot is of another cluster, which had users or tokens.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn brings_protected_data(&self) -> bool {
+        let Metadata { tokens, definitions, .. } = &self.selection.metadata;
+        let has_users = definitions.iter().any(|definition| definition.as_user().is_some());
+        !self.is_same_cluster && (has_users || !tokens.is_empty())
+    }
+
     /// Restores the databases, or continues an interrupted restore of the same snapshot.
     ///
     /// # Errors
@@ -192,6 +223,8 @@ impl Restore {
     pub async fn run(self) -> Result<Restored, Error> {
         let run = &self.run;
         let admin = self.run.client.admin();
+        guard::revoke(run, self.revocations().unwrap_or_default()).await?;
+
         let restores = self.begin().await?;
         // Every shard of the metadata has an index; `choose` has checked that.
         let stored = |shard: &admin::RestoredShard| {
@@ -233,6 +266,21 @@ impl Restore {
     /// Returns the metadata whose tokens and grants are to be restored, or `None` if none are.
     fn access(&self) -> Option<&Metadata> {
         (self.is_new_cluster || self.options.with_grants).then_some(&self.selection.metadata)
+    }
+
+    /// Checks that no client gains access only because this cluster has no grants for it. The
+    /// restore cannot limit such a client itself, because that would lock it out of the cluster's
+    /// other databases.
+    async fn check_limits(&self) -> Result<(), Error> {
+        // In the snapshot's own cluster, only an admin can have removed a limit.
+        if self.is_same_cluster || self.selection.metadata.grants.is_empty() {
+            return Ok(());
+        }
+
+        let living = self.run.retry(|| self.run.client.admin().grants(CALL_TIMEOUT)).await?;
+        let gets_grants = self.is_new_cluster && living.is_empty();
+        let clients = guard::unlimited_clients(&self.selection.metadata, &living);
+        if gets_grants || clients.is_empty() { Ok(()) } else { Err(Error::Unlimited(clients)) }
     }
 
     /// Checks that the name of a database is free. The cluster checks that again for each database,

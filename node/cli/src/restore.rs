@@ -6,6 +6,7 @@ use std::{io::IsTerminal, num::NonZeroU64, path::PathBuf, time::Instant};
 
 use clap::Args;
 use quorate_backup::{Expiring, Restore, RestoreOptions, Restored};
+use quorate_certs::Serial;
 use quorate_client::{Client, Env};
 use serde_json::json;
 
@@ -14,6 +15,7 @@ use crate::{
     confirm::confirm,
     connect::ConnectFlags,
     fail::Fail,
+    host::container::opened_by_file,
     output::Output,
     table::{bytes, count, counted, first_few, grouped},
     tell, tell_with_help,
@@ -67,10 +69,10 @@ pub(crate) struct RestoreArgs {
 }
 
 pub(crate) async fn run(args: RestoreArgs, env: Env) -> Result<(), Fail> {
-    args.connect.with(&env, async |client| restore(client, &args).await).await
+    args.connect.with(&env, async |client| restore(client, &args, &env).await).await
 }
 
-async fn restore(client: &Client, args: &RestoreArgs) -> Result<(), Fail> {
+async fn restore(client: &Client, args: &RestoreArgs, env: &Env) -> Result<(), Fail> {
     let progress_bar = TransferProgressBar::new();
     let options = RestoreOptions {
         snapshot: args.snapshot,
@@ -81,12 +83,37 @@ async fn restore(client: &Client, args: &RestoreArgs) -> Result<(), Fail> {
         transfer: progress_bar.transfer(args.rate),
     };
     let restore = Restore::prepare(client, &args.dir, options).await.map_err(explain)?;
+    check_own_certificate(&restore, args, env)?;
+    if restore.brings_protected_data() {
+        opened_by_file::check_restore(client.map().cluster)?;
+    }
     announce(&restore, args)?;
     let number = restore.snapshot().number;
     let began = Instant::now();
     let restored = restore.run().await;
     progress_bar.clear();
     report(&restored?, number, began.elapsed().as_secs_f64(), args.connect.json)
+}
+
+/// Refuses a restore whose revocations would lock this command out half-way.
+fn check_own_certificate(restore: &Restore, args: &RestoreArgs, env: &Env) -> Result<(), Fail> {
+    let revocations = restore.revocations().unwrap_or_default();
+    if revocations.is_empty() {
+        return Ok(());
+    }
+
+    let own = args.connect.seeds.check(env)?;
+    for revoked in revocations {
+        if Serial::new(&revoked.serial).is_among(own.chain()) {
+            return Err(Fail::failed(format!(
+                "this command acts as {}, whose certificate the backup has as revoked, so nothing \
+                 was restored",
+                own.identity()
+            ))
+            .help("restore with the certificate of another admin"));
+        }
+    }
+    Ok(())
 }
 
 fn announce(restore: &Restore, args: &RestoreArgs) -> Result<(), Fail> {
@@ -104,6 +131,12 @@ fn announce(restore: &Restore, args: &RestoreArgs) -> Result<(), Fail> {
             "note: tokens and users get no rights in the restored databases, because this cluster \
              is not new",
             &["--with-grants gives the existing tokens and users the rights that they had there"],
+        );
+    }
+    if restore.revocations().is_none() {
+        tell_with_help(
+            "note: this backup has no revocations, because version 0.1.11 or earlier has made it",
+            &["in a new cluster with the same CA, repeat each 'quorate certs revoke'"],
         );
     }
     let expiring = restore.expiring();

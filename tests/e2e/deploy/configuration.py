@@ -135,6 +135,26 @@ class Configuration(unittest.TestCase):
         self.serve(**OPEN, QUORATE__GATEWAY="127.0.0.1:8086", QUORATE__GATEWAY_SETTINGS__PLAIN="true")
         self.assertEqual([self.status(SECURE_URL), self.status(PLAIN_URL)], [0, 200])
 
+    def test_a_restore_refuses_to_put_protected_data_behind_a_gateway_that_only_the_file_opens(self) -> None:
+        host = self.host
+        self.file.write_text("[http]\nauth-enabled = false\n")
+        self.serve(**ADMIN, INFLUXDB_DB="home")
+        # The service itself has been open all along.
+        host.run("quorate backup saved; quorate restore saved --database home --as own")
+
+        for value, status in [("true", 401), ("false", 200)]:
+            stop(self.process)
+            self.process = None
+            host.run("rm -r quorate")
+            self.serve()
+            host.refuses("quorate restore saved", "auth-enabled = false")
+            self.assertIn(f"INFLUXDB_HTTP_AUTH_ENABLED={value}", host.attempt("quorate restore saved").stderr)
+            self.assertNotIn("home", host.run("quorate db ls"))
+
+            self.serve(**ADMIN, INFLUXDB_HTTP_AUTH_ENABLED=value)
+            host.run("quorate restore saved")
+            self.assertEqual(self.status(PLAIN_URL), status)
+
     def test_the_file_opens_no_node_that_joins_or_returns(self) -> None:
         first, second = self.host, Host(self, "n2")
         for host in [first, second]:

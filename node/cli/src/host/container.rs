@@ -19,6 +19,7 @@ mod health;
 mod influxd;
 mod last_start;
 mod listeners;
+pub(crate) mod opened_by_file;
 mod paused;
 mod pod;
 mod service;

@@ -22,7 +22,7 @@ use quorate_protocol::{name::shell_word, shell};
 
 use super::{
     ADMIN, DIALLED_BY_FILE, DIR_VARIABLE, HostDirectory, HostRecord, IMPORT_STATE, RECORD_FILE,
-    container::{LAST_START, first_import},
+    container::{LAST_START, first_import, opened_by_file::OPENED_BY_FILE},
     service::PUBLIC_CA,
 };
 use crate::{
@@ -310,7 +310,7 @@ impl HostDirectory {
             RECORD_FILE | DIALLED_BY_FILE | "node.toml" | CLUSTER_FILE | first_import::REPORT => {
                 Owner::Quorate
             }
-            LAST_START => Owner::Quorate,
+            LAST_START | OPENED_BY_FILE => Owner::Quorate,
             "node.pid" | "node.log" => Owner::own_if(was_set_up),
             name if name.starts_with(IMPORT_STATE) => Owner::Quorate,
             name if name.starts_with(first_import::notices::PREFIX) => Owner::own_if(was_set_up),

@@ -246,6 +246,10 @@ impl ServicePlan {
             }
         }
 
+        let is_open_anyway = self.endpoints.gateway(false)?.gateway_settings.open;
+        let is_off_by_file = self.sources.logins == LoginChoice::OffByFile;
+        super::opened_by_file::record(host, self.is_open && is_off_by_file && !is_open_anyway);
+
         let mut remarks = Vec::new();
         if !self.is_silenced {
             remarks.extend(self.remark_on_logins()?);
