@@ -345,6 +345,8 @@ fn the_commands_that_the_errors_name_accept_the_loss() {
             let request = Request::new("GET /query?db=hit&q=SELECT+count(id)+FROM+payment");
             ask(gateway.addr(), &request).await.unwrap().text()
         };
+        let repair = cluster.quorate(&["repair"]).await;
+        assert!(repair.stdout.contains("no copies to compare"), "{repair:?}");
         follow_advice(&cluster, &total().await).await;
         let answer = total().await;
         assert!(answer.contains(",19]"), "{answer}");

@@ -371,6 +371,9 @@ impl<'a> RepairReporter<'a> {
 
             let shards = count(self.shards, "shard", "shards");
             let what = match (self.missing_by_node.is_empty(), self.dry_run) {
+                _ if self.shards == 0 => {
+                    "there are no copies to compare, and 'quorate status' shows any known loss"
+                }
                 (true, _) if self.uncompared_pairs.is_empty() => "nothing is missing",
                 (true, _) => "nothing is missing in the copies that could be compared",
                 (false, true) => {
