@@ -36,6 +36,7 @@ mod command {
     mod ql;
     mod status;
     mod status_surveys;
+    mod system_calls;
     mod usage;
     mod write;
 }
@@ -232,7 +233,7 @@ mod repair {
 /// A node whose disk or link is slow, hangs or fails.
 mod sick_node {
     mod asking;
-    mod network_threads;
+    pub(crate) mod network_threads;
     mod slow_reads;
     mod stopping;
     mod withdrawal;

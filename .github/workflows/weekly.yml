@@ -19,7 +19,7 @@ jobs:
         run: |
           docker run --rm --privileged -v "$PWD:/source" -w /source "$(cat .ci/rust-image)" sh -ec '
             apt-get update
-            apt-get install -y --no-install-recommends strace iproute2 nftables btrfs-progs
+            apt-get install -y --no-install-recommends strace systemd iproute2 nftables btrfs-progs
             QUORATE_SOAK=1 cargo test --workspace --locked --no-fail-fast -- --include-ignored --skip other_projects'
 
   power-cuts:

@@ -7,7 +7,7 @@
 //! Invariant: only the journal's files are exempt. An idle journal commits in its caller, which
 //! first gives the role away.
 
-use std::{collections::BTreeSet, ffi::OsString, fs};
+use std::{collections::BTreeSet, ffi::OsString, fs, path::PathBuf};
 
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
@@ -60,15 +60,16 @@ fn misplaced(trace: &str, root: &str) -> BTreeSet<String> {
 }
 
 /// Lets the first node write, read, keep and deliver hints, answer operators, and do its regular
-/// work.
-async fn traced() -> BTreeSet<String> {
+/// work, under `strace` with these options. Returns the cluster, which still runs, and the file of
+/// the trace.
+pub(crate) async fn work_under_strace(options: &str) -> (Processes, PathBuf) {
     let mut cluster = Processes::start_with(BINARY, 3, SETTINGS).await;
     cluster.terminate(ONE).await;
     let trace = cluster.root().join("trace");
     let members = cluster.data(ONE).join("members.json");
     let before = fs::read(&members).ok();
 
-    let words = "strace -f -y --seccomp-bpf -E TOKIO_WORKER_THREADS=1 -e trace=%file,%desc,recvmmsg,sendmsg -o";
+    let words = format!("strace -f {options} -o");
     let mut wrapper: Vec<_> = words.split(' ').map(OsString::from).collect();
     wrapper.push(trace.clone().into());
     cluster.restart_under(ONE, &wrapper).await;
@@ -112,6 +113,13 @@ async fn traced() -> BTreeSet<String> {
     wait_until("the members' extents", async || fs::read(&members).ok() != before).await;
 
     client.close().await;
+    (cluster, trace)
+}
+
+async fn traced() -> BTreeSet<String> {
+    let options =
+        "-y --seccomp-bpf -E TOKIO_WORKER_THREADS=1 -e trace=%file,%desc,recvmmsg,sendmsg";
+    let (mut cluster, trace) = work_under_strace(options).await;
     cluster.kill(ONE).await;
     misplaced(&fs::read_to_string(trace).unwrap(), cluster.root().to_str().unwrap())
 }

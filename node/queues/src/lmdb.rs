@@ -11,8 +11,9 @@
 //! that is open for reading only has no lock file, so it is closed and opened again, without any
 //! transaction, before a write.
 //!
-//! `map` decides what a page fault reads, `prefetch` asks for pages in advance, and `file_reader`
-//! reads without the map. `cold` has the methods of [`Environment`] that use them.
+//! `map` knows where the file is mapped, and `read_around` decides what a page fault reads.
+//! `prefetch` asks for pages in advance, and `file_reader` reads without the map. `cold` has the
+//! methods of [`Environment`] that use them.
 #![allow(unsafe_code)]
 
 mod audit;
@@ -27,6 +28,7 @@ mod lock;
 mod map;
 mod page;
 mod prefetch;
+mod read_around;
 
 use std::{
     fs::File,

@@ -21,6 +21,7 @@ use heed::{Database, MdbError, RoRange, RoTxn, types::Bytes};
 use super::{
     checksums::{Extent, Mismatch, PageChecksums},
     page::{self, MetaPage},
+    prefetch::note_used,
 };
 
 /// The number of checked pages that a transaction remembers. It checks the others again.
@@ -283,6 +284,7 @@ impl<'txn> Tree<'txn> {
                 return Err(self.damaged(extent));
             }
             remembered.set(extent.page());
+            note_used(bytes);
         }
         Ok(bytes)
     }

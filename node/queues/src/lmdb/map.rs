@@ -1,10 +1,8 @@
-//! The memory map of an environment: where it lies, and what a page fault in it reads.
+//! The memory map of an environment: where it lies, and which of its pages all lookups need.
 //!
-//! By default, the kernel *reads around* a fault, by up to some megabytes. That suits work that
-//! visits most pages, and wastes the disk and the page cache on a lookup. It can be switched only
-//! for a whole map, so it is on while any transaction wants it, and until the next lookup after
-//! that. Without it, each level of each B-tree would be a wait of its own. So the map remembers its
-//! *upper pages*, through which all lookups pass, and asks for them together.
+//! A page fault of a lookup reads a single page, so each level of each B-tree would be a wait of
+//! its own. The map therefore remembers its *upper pages*, through which all lookups pass, and asks
+//! for them together.
 //!
 //! Invariant: the addresses change only while the environment has no transaction.
 
@@ -27,6 +25,7 @@ use super::{
     AccessPattern, last_commits,
     page::{self, BTreeHeader, MetaPage},
     prefetch::{DiskWaits, Prefetcher, READ_AROUND_BYTES, joined, prefetch_ranges, requests},
+    read_around::{ReadAround, ReadAroundGuard},
 };
 use crate::platform::page_cache;
 
@@ -54,15 +53,8 @@ pub(super) struct FileMap {
     page_bytes: AtomicUsize,
     /// Whether the upper pages included all pages of the B-trees when they were last searched.
     is_small: AtomicBool,
-    read_around: Mutex<ReadAroundState>,
+    read_around: ReadAround,
     cache: Mutex<CacheState>,
-}
-
-#[derive(Default)]
-struct ReadAroundState {
-    is_on: bool,
-    /// The number of running transactions that want it.
-    users: usize,
 }
 
 /// What is known about the file's pages in the page cache.
@@ -93,15 +85,6 @@ pub struct RecentReads {
     pub prefetchers: BTreeMap<u32, Prefetcher>,
 }
 
-/// Keeps read-around on while it lives.
-pub(super) struct ReadAroundGuard<'a>(&'a FileMap);
-
-impl Drop for ReadAroundGuard<'_> {
-    fn drop(&mut self) {
-        self.0.read_around.locked().users -= 1;
-    }
-}
-
 impl FileMap {
     /// Finds the map that LMDB has just made, with read-around off. LMDB does not tell its address,
     /// so this compares the address of a key with the offset of that key in the file.
@@ -114,7 +97,7 @@ impl FileMap {
         self.start.store(address.wrapping_sub(offset), Relaxed);
         self.bytes.store(env.info().map_size, Relaxed);
         self.page_bytes.store(trees.meta.page_bytes, Relaxed);
-        self.read_around.locked().is_on = false;
+        self.read_around.set_map(self.addresses());
 
         *self.cache.locked() = CacheState::default();
         self.prefetch_upper_pages(&trees);
@@ -162,26 +145,22 @@ impl FileMap {
         0..(page::META_PAGES * self.page_bytes.load(Relaxed)) as u64
     }
 
-    /// Switches read-around for a transaction, or for a part of one. Returns a guard if it is
-    /// wanted.
-    pub(super) fn enter(&self, pattern: AccessPattern) -> Option<ReadAroundGuard<'_>> {
-        let is_user = pattern == AccessPattern::Bulk;
-        let mut state = self.read_around.locked();
-        state.users += usize::from(is_user);
-
-        let is_wanted = state.users > 0;
-        if std::mem::replace(&mut state.is_on, is_wanted) != is_wanted {
-            page_cache::set_read_around(self.addresses(), is_wanted);
-        }
-        is_user.then(|| ReadAroundGuard(self))
+    /// Switches read-around for a transaction, or for a part of one, while the guard lives.
+    pub(super) fn enter(&self, pattern: AccessPattern) -> ReadAroundGuard<'_> {
+        self.read_around.enter(pattern, Instant::now())
     }
 
     /// Asks for the upper pages if the first page of the file, which every transaction reads, has
     /// left the page cache. Returns whether that was so, now or a moment ago.
     pub(super) fn prefetch_if_cold(&self, env: &Env<WithoutTls>) -> bool {
-        if page_cache::is_cached(self.addresses().start) {
-            let found_cold = self.cache.locked().found_cold;
-            return found_cold.is_some_and(|at| at.elapsed() < COLD_DURATION);
+        let is_cached = page_cache::is_cached(self.addresses().start);
+        let found_cold = self.cache.locked().found_cold;
+        let was_cold = found_cold.is_some_and(|at| at.elapsed() < COLD_DURATION);
+
+        // A sandbox may forbid the question. The page then counts as missing, unless it was asked
+        // for a moment ago, because needless requests cost far less than waits for single pages.
+        if is_cached.unwrap_or(was_cold) {
+            return was_cold;
         }
         let Ok(file) = env.try_clone_inner_file() else { return true };
 
@@ -341,5 +320,30 @@ impl<'a> TreeReader<'a> {
             }
         }
         joined(found, 0)
+    }
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use super::*;
+    use crate::lmdb::{EnvLimits, Environment};
+
+    #[test]
+    fn a_file_counts_as_cold_if_the_kernel_does_not_tell() {
+        let dir = tempfile::tempdir().unwrap();
+        let limits = EnvLimits { map_bytes: 1 << 20, max_map_bytes: 1 << 20, readers: 4 };
+        let env = Environment::open(dir.path(), limits, ["t"]).unwrap();
+        assert!(!env.prefetch_if_cold());
+
+        // The question fails for an address that is not the start of a page, as in a sandbox.
+        env.map.start.fetch_add(1, Relaxed);
+        assert!(env.prefetch_if_cold());
+
+        // The further requests of the same query do not ask for the pages again.
+        let soon = Instant::now() + Duration::from_secs(3600);
+        env.map.cache.locked().found_cold = Some(soon);
+        assert!(env.prefetch_if_cold());
+        assert_eq!(env.map.cache.locked().found_cold, Some(soon));
     }
 }

@@ -50,6 +50,34 @@ thread_local! {
     static WALKS: RefCell<Option<[Prefetcher; TABLE_WALKS]>> = const { RefCell::new(None) };
     /// The number of page faults that the values which this thread has prefetched account for.
     static FORESEEN_FAULTS: Cell<u64> = const { Cell::new(0) };
+    /// The addresses of the pages that this thread has read, while they are recorded.
+    static USED_PAGES: RefCell<Option<Vec<Range<usize>>>> = const { RefCell::new(None) };
+}
+
+/// Records the pages of the B-trees and values that this thread reads, until [`take_used_pages`].
+pub(super) fn record_used_pages() {
+    USED_PAGES.set(Some(Vec::new()));
+}
+
+/// Ends the recording, and returns the addresses of its pages.
+pub(super) fn take_used_pages() -> Vec<Range<usize>> {
+    USED_PAGES.take().unwrap_or_default()
+}
+
+/// Tells of bytes that the running transaction reads.
+pub(super) fn note_used(bytes: &[u8]) {
+    USED_PAGES.with_borrow_mut(|used| {
+        let Some(used) = used else { return };
+        let page_bytes = rustix::param::page_size();
+        let address = bytes.as_ptr().addr();
+        let start = address / page_bytes * page_bytes;
+        let end = (address + bytes.len()).next_multiple_of(page_bytes);
+
+        match used.last_mut() {
+            Some(last) if (last.start..=last.end).contains(&start) => last.end = last.end.max(end),
+            _ => used.push(start..end),
+        }
+    });
 }
 
 /// Runs a read transaction, whose prefetchers stop at `map_end`. With `has_tables`, all pages of
@@ -98,6 +126,8 @@ impl Prefetcher {
     /// Asks for all pages of a value that is about to be read, and for the following pages if the
     /// values so far lay close together. The value must come from the running read transaction.
     pub fn fetch(&mut self, value: &[u8]) {
+        note_used(value);
+
         // The reader may wait for each request, and for the page of the value's key.
         let requests = self.request(value);
         if requests > 0 {

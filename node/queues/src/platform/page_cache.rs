@@ -40,19 +40,27 @@ mod linux {
         advise_map(addresses, libc::MADV_WILLNEED);
     }
 
+    /// Counts the pages at these addresses as used, as `read(2)` would, also while read-around is
+    /// off. It waits for those that are not cached.
+    pub(crate) fn mark_used(addresses: Range<usize>) {
+        advise_map(addresses, libc::MADV_POPULATE_READ);
+    }
+
     fn advise_map(addresses: Range<usize>, advice: libc::c_int) {
         let start = ptr::without_provenance_mut(addresses.start);
-        // SAFETY: the three kinds of advice that this file gives change no memory, and the kernel
+        // SAFETY: the four kinds of advice that this file gives change no memory, and the kernel
         // checks the addresses.
         unsafe { libc::madvise(start, addresses.len(), advice) };
     }
 
-    /// Whether the page that begins at this address is in the page cache.
-    pub(crate) fn is_cached(address: usize) -> bool {
-        let mut state = 1_u8;
+    /// Whether the page that begins at this address is in the page cache, or `None` if the kernel
+    /// does not tell.
+    pub(crate) fn is_cached(address: usize) -> Option<bool> {
+        let mut state = 0_u8;
         // SAFETY: the kernel checks the address, and writes one byte for the one page.
-        unsafe { libc::mincore(ptr::without_provenance_mut(address), 1, &raw mut state) };
-        state & 1 == 1
+        let status =
+            unsafe { libc::mincore(ptr::without_provenance_mut(address), 1, &raw mut state) };
+        (status == 0).then_some(state & 1 == 1)
     }
 
     /// Begins to read these bytes of a file, and does not wait for them.
@@ -96,8 +104,10 @@ mod portable {
 
     pub(crate) const fn prefetch_mapped(_addresses: Range<usize>) {}
 
-    pub(crate) const fn is_cached(_address: usize) -> bool {
-        true
+    pub(crate) const fn mark_used(_addresses: Range<usize>) {}
+
+    pub(crate) const fn is_cached(_address: usize) -> Option<bool> {
+        Some(true)
     }
 
     pub(crate) const fn prefetch(_file: &File, _offsets: Range<u64>) {}
