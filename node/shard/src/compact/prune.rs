@@ -1,26 +1,27 @@
-//! Pruning rewrites one run without the rows that have since been overwritten, however large the
+//! Pruning rewrites one run without the values that have since been overwritten, however large the
 //! run is.
 //!
-//! Merges drop such rows only when their runs have a similar size, and never from the largest runs.
-//! Pruning instead reads the newer runs and leaves them in place. It writes only the rows that
-//! remain, so it needs less spare disk than a merge, and a run that is replaced completely costs no
-//! writing.
+//! Merges drop such values only when their runs have a similar size, and never from the largest
+//! runs. Pruning instead reads the newer runs and leaves them in place. It writes only the values
+//! that remain, so it needs less spare disk than a merge, and a run that is replaced completely
+//! costs no writing.
 //!
-//! Invariant: a run is pruned only if a sample of its rows shows that about a quarter are replaced.
-//! Shared times alone are not enough, because a backfill or a repair fills the same times with
-//! other series.
+//! Invariant: a run is pruned only if a sample of its values shows that about a quarter are
+//! replaced. Shared times alone are not enough, because a backfill or a repair fills the same times
+//! with other series.
 //!
-//! Each sampled row is looked up in every overlapping run, so a sample of each run would cost the
+//! Each sampled value is looked up in every overlapping run, so a sample of each run would cost the
 //! square of their number. One small sample of the whole shard therefore *screens* the runs first.
-//! It can miss a run only if that run's replaced rows are a small share of the shard.
+//! It can miss a run only if that run's replaced values are a small share of the shard.
 
 use std::{ops::Bound, sync::atomic::Ordering, time::Duration};
 
+use quorate_protocol::batch::Column;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     cursor::CursorError,
-    replaced::{OverlappingRuns, overlaps},
+    replaced::{ExaminedGroup, OverlappingRuns, overlaps},
 };
 use crate::{
     StoreState,
@@ -42,28 +43,31 @@ use crate::{
     store::{handle::OpenShard, slot::ShardStateSlot},
 };
 
-/// The number of rows in the sample of a run.
-const SAMPLE_ROWS: u64 = 32;
-/// The number of rows that screen a shard. Each run gets its share of them, rounded up.
-const SCREENING_ROWS: u64 = 64;
-/// The number of rows with which a fold screens a run.
-const FOLD_SCREENING_ROWS: u64 = 4;
-/// A run is pruned when one in this many of its rows is replaced.
+/// The number of values in the sample of a run.
+const SAMPLE_VALUES: u64 = 32;
+/// The number of values that screen a shard. Each run gets its share of them, rounded up.
+const SCREENING_VALUES: u64 = 64;
+/// The number of values with which a fold screens a run.
+const FOLD_SCREENING_VALUES: u64 = 4;
+/// A run is pruned when one in this many of its values is replaced.
 const REPLACED_DIVISOR: u64 = 4;
 /// A shard is sampled again when it has grown by its size divided by this. New runs can replace at
 /// most their own size.
 const RESAMPLE_GROWTH_DIVISOR: u64 = 8;
 /// Pruning is overdue, and folds slow down, when a shard has grown since it was last sampled by
-/// more than its size divided by this. A smaller size counts as [`Config::merge_limit_bytes`].
+/// more than its size divided by this.
 const OVERDUE_GROWTH_DIVISOR: u64 = 5;
+/// A smaller shard counts as having this size, because its replaced values take little space.
+const MIN_SHARD_BYTES: u64 = 8 << 20;
 /// While pruning is overdue, each fold is followed by a pause of this many times its duration. The
 /// next constant limits the pause, so that no write times out.
 const FOLD_PAUSE_FACTOR: u32 = 10;
 const MAX_FOLD_PAUSE: Duration = Duration::from_secs(2);
-/// Runs up to [`Config::merge_limit_bytes`] divided by this are left to merges.
+/// Runs up to the size of the shard, or to [`Config::merge_limit_bytes`] if that is less, divided
+/// by this are left to merges. Even the default `max_runs` of them are only a quarter of the shard.
 const TINY_RUN_DIVISOR: u64 = 256;
 
-/// Picks the run that is most worth pruning, if any is.
+/// Picks the oldest run that is worth pruning, if any is.
 pub(super) fn pick(job: WriteJob<'_>, runs: &[SortedRun]) -> Result<Option<SortedRun>, ShardError> {
     let bytes = total_bytes(runs);
 
@@ -74,21 +78,20 @@ pub(super) fn pick(job: WriteJob<'_>, runs: &[SortedRun]) -> Result<Option<Sorte
         return Ok(None);
     }
 
-    // Among the runs with enough replaced rows, pick the one that frees the most bytes.
-    let mut best: Option<(u64, SortedRun)> = None;
     for run in candidates(&job.store.config, runs) {
-        let screening_rows = run.bytes.saturating_mul(SCREENING_ROWS).div_ceil(bytes);
-        let replaced = screened_sample(job, run, screening_rows, bytes)?;
-        let gain = run.bytes.saturating_mul(replaced);
-        if replaced * REPLACED_DIVISOR >= SAMPLE_ROWS && best.is_none_or(|(most, _)| gain > most) {
-            best = Some((gain, *run));
+        let screening_values = run.bytes.saturating_mul(SCREENING_VALUES).div_ceil(bytes);
+        if screened_sample(job, run, screening_values, bytes)? * REPLACED_DIVISOR >= SAMPLE_VALUES {
+            job.slot.is_overwritten.store(true, Ordering::Relaxed);
+            return Ok(Some(*run));
         }
     }
-    match best {
-        Some(_) => job.slot.is_overwritten.store(true, Ordering::Relaxed),
-        None => postpone(job.slot, runs),
+
+    // Folds need not stay paused during the merge that may follow.
+    postpone(job.slot, runs);
+    if job.slot.is_overdue.swap(false, Ordering::Relaxed) {
+        job.store.work_wanted.notify_one();
     }
-    Ok(best.map(|(_, run)| run))
+    Ok(None)
 }
 
 /// Postpones the next sample of the shard until it has grown.
@@ -102,7 +105,7 @@ fn total_bytes(runs: &[SortedRun]) -> u64 {
 
 /// Whether pruning has fallen behind: the shard's rows are known to be overwritten, and it has
 /// grown much since [`pick`] last found nothing to prune.
-pub(super) fn is_overdue(config: &Config, slot: &ShardStateSlot, runs: &[SortedRun]) -> bool {
+pub(crate) fn is_overdue(config: &Config, slot: &ShardStateSlot, runs: &[SortedRun]) -> bool {
     slot.is_overwritten.load(Ordering::Relaxed)
         && has_outgrown(config, slot, runs)
         && candidates(config, runs).next().is_some()
@@ -111,12 +114,17 @@ pub(super) fn is_overdue(config: &Config, slot: &ShardStateSlot, runs: &[SortedR
 /// Whether the shard has grown by more than `OVERDUE_GROWTH_DIVISOR` allows without a new sample.
 fn has_outgrown(config: &Config, slot: &ShardStateSlot, runs: &[SortedRun]) -> bool {
     let examined = slot.examined_bytes.load(Ordering::Relaxed);
-    total_bytes(runs) > examined + examined.max(config.merge_limit_bytes) / OVERDUE_GROWTH_DIVISOR
+    total_bytes(runs) > examined + counted_bytes(config, examined) / OVERDUE_GROWTH_DIVISOR
+}
+
+/// The size that a shard of `bytes` counts as.
+fn counted_bytes(config: &Config, bytes: u64) -> u64 {
+    bytes.max(MIN_SHARD_BYTES.min(config.merge_limit_bytes))
 }
 
 /// Checks whether a shard's rows are being overwritten, if [`pick`] has not run although the shard
-/// has grown. Folds call this, because merges have the lowest priority and may get no CPU time at
-/// all. Each call samples one run at random, which delays folds only briefly.
+/// has grown. Folds call this, because that may have to wait for a long compaction. Each
+/// call samples one run at random, which delays folds only briefly.
 pub(crate) fn look_for_overwrites(
     store: &StoreState,
     slot: &ShardStateSlot,
@@ -132,8 +140,9 @@ pub(crate) fn look_for_overwrites(
     let draw = |run: &&SortedRun| xxh3_64_with_seed(&run.id.to_le_bytes(), total_bytes(&runs));
     if let Some(run) = candidates(&store.config, &runs).min_by_key(draw) {
         let job = WriteJob::new(store, slot, &shard).urgently();
-        let replaced = screened_sample(job, run, FOLD_SCREENING_ROWS, total_bytes(&runs))?;
-        slot.is_overwritten.fetch_or(replaced * REPLACED_DIVISOR >= SAMPLE_ROWS, Ordering::Relaxed);
+        let replaced = screened_sample(job, run, FOLD_SCREENING_VALUES, total_bytes(&runs))?;
+        slot.is_overwritten
+            .fetch_or(replaced * REPLACED_DIVISOR >= SAMPLE_VALUES, Ordering::Relaxed);
     }
     Ok(())
 }
@@ -152,7 +161,8 @@ pub(crate) fn rest_after_fold(slot: &ShardStateSlot, took: Duration) -> Duration
 
 /// The runs that are worth a sample.
 fn candidates<'a>(config: &Config, runs: &'a [SortedRun]) -> impl Iterator<Item = &'a SortedRun> {
-    let tiny = config.merge_limit_bytes / TINY_RUN_DIVISOR;
+    let bytes = counted_bytes(config, total_bytes(runs));
+    let tiny = bytes.min(config.merge_limit_bytes) / TINY_RUN_DIVISOR;
     runs.iter().filter(move |run| !run.damaged && run.bytes > tiny && is_covered(run, runs))
 }
 
@@ -169,30 +179,30 @@ fn is_covered(run: &SortedRun, runs: &[SortedRun]) -> bool {
     rows > u128::from(run.rows / (2 * REPLACED_DIVISOR))
 }
 
-/// Counts the replaced rows among [`SAMPLE_ROWS`] rows of a run. Returns 0 at once if a smaller
-/// sample of `screening_rows` has none. Another `seed` draws other rows for that one.
+/// Counts the replaced values among [`SAMPLE_VALUES`] of a run. Returns 0 at once if a smaller
+/// sample of `screening_values` has none. Another `seed` draws other values for that one.
 fn screened_sample(
     job: WriteJob<'_>,
     run: &SortedRun,
-    screening_rows: u64,
+    screening_values: u64,
     seed: u64,
 ) -> Result<u64, ShardError> {
-    if screening_rows < SAMPLE_ROWS && sample(job, run, screening_rows, seed)? == 0 {
+    if screening_values < SAMPLE_VALUES && sample(job, run, screening_values, seed)? == 0 {
         return Ok(0);
     }
-    sample(job, run, SAMPLE_ROWS, 0)
+    sample(job, run, SAMPLE_VALUES, 0)
 }
 
-/// Counts the replaced rows among `rows` random rows of a run. A damaged or sparse block counts as
-/// not replaced.
-fn sample(job: WriteJob<'_>, run: &SortedRun, rows: u64, seed: u64) -> Result<u64, ShardError> {
+/// Counts the replaced values among `count` random values of a run. Those of a damaged block count
+/// as not replaced.
+fn sample(job: WriteJob<'_>, run: &SortedRun, count: u64, seed: u64) -> Result<u64, ShardError> {
     let shard = job.shard;
     let versions = shard.versions(run.id)?;
     let mut overlapping = OverlappingRuns::new(shard, *run, AccessPattern::Lookup);
     let mut replaced = 0;
-    for (block, offset) in sampled_blocks(shard, run, rows, seed)? {
-        job.check_cancelled()?;
-        job.yield_cpu();
+
+    for drawn in sampled_blocks(shard, run, count, seed)?.chunk_by(|a, b| a.0 == b.0) {
+        let (block, _) = drawn[0];
         let bytes = shard.env.read_as(AccessPattern::Lookup, |txn, tables| {
             let bytes =
                 tables.runs.get(txn, &block.encode()).map_err(|error| shard.env.wrap(error))?;
@@ -200,16 +210,43 @@ fn sample(job: WriteJob<'_>, run: &SortedRun, rows: u64, seed: u64) -> Result<u6
             Prefetcher::default().fetch(bytes);
             Ok::<_, ShardError>(bytes.to_vec())
         })?;
-        let groups = shard.decode(block, &bytes, versions.as_ref())?.unwrap_or_default();
-        let [rows] = &groups[..] else { continue };
-        // A block has far fewer rows than fit into u32.
-        let row = (offset * rows.times.len() as u64 / bytes.len() as u64) as u32;
-        if let Some(span) = rows.spans.iter().find(|span| span.rows.contains(&row)) {
-            let one = SeriesSpan { series: span.series, rows: row..row + 1 };
-            replaced += u64::from(overlapping.replaced(rows, &[one])?[row as usize]);
+        let Some(groups) = shard.decode(block, &bytes, versions.as_ref())? else { continue };
+        let columns = groups.iter().flat_map(|group| &group.columns);
+        let values: usize = columns.map(|column| column.present.count()).sum();
+
+        for (_, offset) in drawn {
+            job.check_cancelled()?;
+            job.yield_cpu();
+            let position = offset * values as u64 / bytes.len() as u64;
+            if let Some(value) = nth_value(&groups, position as usize) {
+                let examined = overlapping.examine(vec![value])?;
+                replaced += u64::from(examined.iter().all(|value| value.survivors == 0));
+            }
         }
     }
     Ok(replaced)
+}
+
+/// Copies one value of a block into a group of its own. `position` counts column by column.
+fn nth_value(groups: &[RowGroup], mut position: usize) -> Option<RowGroup> {
+    for group in groups {
+        for column in &group.columns {
+            if let Some(rest) = position.checked_sub(column.present.count()) {
+                position = rest;
+                continue;
+            }
+
+            let row = column.present.runs().flatten().nth(position)?;
+            let series = group.spans.iter().find(|span| span.range().contains(&row))?.series;
+            return Some(RowGroup {
+                spans: vec![SeriesSpan { series, rows: 0..1 }],
+                times: vec![group.times[row]],
+                versions: vec![group.versions[row]],
+                columns: vec![column.slice(row..row + 1)],
+            });
+        }
+    }
+    None
 }
 
 /// Picks a random byte in each of `count` equal ranges of a run. Returns the block of each
@@ -244,7 +281,7 @@ fn sampled_blocks(
     })
 }
 
-/// Writes the rows of a run that are not replaced as a new run, which is not live yet.
+/// Writes the values of a run that are not replaced as a new run, which is not live yet.
 pub(super) fn write<'a>(
     job: WriteJob<'a>,
     old: &SortedRun,
@@ -269,19 +306,7 @@ pub(super) fn write<'a>(
         let Some(groups) = shard.decode(key, &bytes, versions.as_ref())? else {
             return Err(CursorError::DamagedBlock(Box::new(StoredBlock { key, bytes })));
         };
-        match <[RowGroup; 1]>::try_from(groups) {
-            Ok([rows]) => {
-                let replaced = overlapping.replaced(&rows, &rows.spans)?;
-                rest.add(rows, &replaced)?;
-            }
-
-            // A sparse block decodes to several groups. All of its rows are kept.
-            Err(bundles) => {
-                rest.enter(key.series)?;
-                let row_sets = bundles.into_iter().map(RowGroup::into_rows).collect();
-                rest.assembler.add_merged(&mut rest.sources, row_sets)?;
-            }
-        }
+        rest.add(overlapping.examine(groups)?.into_iter().filter_map(surviving_rows).collect())?;
 
         // The writer does this after each transaction, but replaced rows cause none.
         job.check_cancelled()?;
@@ -313,32 +338,65 @@ impl SurvivingRows<'_> {
         Ok(())
     }
 
-    /// Adds the rows of a block that are not replaced. They are copied together first, because the
-    /// assembler may end a block between two ranges, and rows of the same time must stay in one
-    /// block.
-    fn add(&mut self, mut block: RowGroup, replaced: &[bool]) -> Result<(), ShardError> {
-        let mut kept = Vec::new();
-        let mut end = 0;
-        for alike in replaced.chunk_by(|a, b| a == b) {
-            let rows = end..end + alike.len() as u32;
-            end = rows.end;
-            if !alike[0] {
-                kept.push(rows);
-            }
+    /// Adds what remains of a block: one row group, or the bundles of a sparse series.
+    fn add(&mut self, mut groups: Vec<RowGroup>) -> Result<(), ShardError> {
+        let Some(first) = groups.first() else { return Ok(()) };
+        let spans = first.spans.clone();
+
+        if groups.len() > 1 {
+            self.enter(spans[0].series)?;
+            let bundles = groups.into_iter().map(RowGroup::into_rows).collect();
+            return self.assembler.add_merged(&mut self.sources, bundles);
         }
-        if kept.is_empty() {
-            return Ok(());
-        }
-        let spans = std::mem::take(&mut block.spans);
-        let source = self.sources.add(RowSource::of_block(block).select(&kept));
-        let mut start = 0;
+
+        let source = self.sources.add(RowSource::of_block(groups.remove(0)));
         for span in spans {
-            let count = replaced[span.range()].iter().filter(|replaced| !**replaced).count() as u32;
             self.enter(span.series)?;
-            self.assembler.add(&mut self.sources, source, start..start + count)?;
-            start += count;
+            self.assembler.add(&mut self.sources, source, span.rows)?;
         }
         self.sources.retire(source);
         Ok(())
     }
+}
+
+/// Copies the values of a group that are not replaced, without the rows and columns that are left
+/// empty. Returns `None` if no value remains.
+fn surviving_rows(group: ExaminedGroup) -> Option<RowGroup> {
+    let ExaminedGroup { rows: old, survives, survivors } = group;
+    if survivors == 0 {
+        return None;
+    }
+
+    // `kept` has the positions of the remaining rows in the old group. A block has far fewer rows
+    // than fit into u32.
+    let mut kept = Vec::new();
+    let mut spans = Vec::new();
+    for span in &old.spans {
+        let start = kept.len() as u32;
+        kept.extend(span.range().filter(|row| survives.iter().any(|column| column[*row])));
+        let rows = start..kept.len() as u32;
+        if !rows.is_empty() {
+            spans.push(SeriesSpan { series: span.series, rows });
+        }
+    }
+
+    let mut columns = Vec::new();
+    for (from, survives) in old.columns.iter().zip(&survives) {
+        let mut column = Column::new(from.field, from.name.clone(), from.kind());
+        for adjacent in kept.chunk_by(|a, b| a + 1 == *b && survives[*a] && survives[*b]) {
+            let first = adjacent[0];
+            if survives[first] {
+                column.extend(from, first..first + adjacent.len());
+            } else {
+                column.push_absent();
+            }
+        }
+        if column.present.any() {
+            columns.push(column);
+        }
+    }
+
+    let times = kept.iter().map(|row| old.times[*row]).collect();
+    let versions = kept.iter().map(|row| old.versions[*row]).collect();
+    Some(RowGroup { spans, times, versions, columns })
 }

@@ -1,18 +1,18 @@
-//! Finds the rows of one run that other runs have replaced (overwritten), so that pruning can
+//! Finds the values of one run that other runs have replaced (overwritten), so that pruning can
 //! rewrite the run without them.
 //!
-//! Invariant: a row counts as replaced only if an intact block of a run that was live has a row of
-//! the same series and time, with a higher version and with all of its fields. Such a row wins no
-//! value, so no read can miss it. A block that is damaged or sparse, or was merged away meanwhile,
-//! replaces nothing. Each overlapping run has one block in memory, which stays decoded as far as
-//! the memory of a merge allows.
+//! Invariant: a value counts as replaced only if an intact block of a run that was live has a value
+//! of the same series, time, field and type, with a higher version. Such a value never wins, so no
+//! read can miss it. A block that is damaged, or was merged away meanwhile, replaces nothing. Each
+//! overlapping run has one block in memory, which stays decoded as far as the memory of a merge
+//! allows.
 
 use std::{
     cell::OnceCell,
     ops::{Range, RangeInclusive},
 };
 
-use quorate_protocol::batch::{Column, Presence};
+use quorate_protocol::batch::Column;
 
 use crate::{
     error::ShardError,
@@ -26,8 +26,8 @@ use crate::{
     store::handle::OpenShard,
 };
 
-/// The runs whose time ranges overlap that of one run. Callers ask about rows in ascending order of
-/// series and time.
+/// The runs whose time ranges overlap that of one run. Asking about blocks in ascending
+/// order reads each of their blocks once.
 pub(super) struct OverlappingRuns<'a> {
     shard: &'a OpenShard,
     /// The run whose rows are examined.
@@ -42,10 +42,10 @@ struct OverlapCursor {
     run: SortedRun,
     versions: Option<VersionTable>,
     pattern: AccessPattern,
-    /// The block with the run's rows from the position up to `next_block_start`.
+    /// The block with all rows that the run has within `covered`.
     block: Option<LazyBlock>,
-    /// The series and the time at which the next block begins.
-    next_block_start: (SeriesId, i64),
+    /// A range of series and times, which ends no later than the next block begins.
+    covered: Range<(SeriesId, i64)>,
 }
 
 /// A block that is decoded only if it has rows of a wanted series.
@@ -54,7 +54,81 @@ struct LazyBlock {
     bytes: Vec<u8>,
     spans: Vec<SeriesSpan>,
     last_time: i64,
-    rows: OnceCell<Option<RowGroup>>,
+    /// Its one row group, or the bundles of a sparse series. A damaged block has none.
+    groups: OnceCell<Vec<RowGroup>>,
+}
+
+/// A row group of the examined run.
+pub(super) struct ExaminedGroup {
+    pub(super) rows: RowGroup,
+    /// For each column and each row, whether it has a value that is not known to be replaced.
+    pub(super) survives: Vec<Vec<bool>>,
+    /// The number of those values.
+    pub(super) survivors: usize,
+}
+
+impl ExaminedGroup {
+    fn new(rows: RowGroup) -> Self {
+        let flags = |column: &Column| -> Vec<bool> {
+            (0..rows.times.len()).map(|row| column.present.get(row)).collect()
+        };
+        let survives = rows.columns.iter().map(flags).collect();
+        let survivors = rows.columns.iter().map(|column| column.present.count()).sum();
+        Self { rows, survives, survivors }
+    }
+
+    /// The rows of a series within some times.
+    fn rows_within(&self, series: SeriesId, times: &RangeInclusive<i64>) -> Range<usize> {
+        let rows = self.rows.span_of(series).unwrap_or_default();
+        let own_times = &self.rows.times[rows.clone()];
+        let start = own_times.partition_point(|time| time < times.start());
+        let end = own_times.partition_point(|time| time <= times.end());
+        rows.start + start..rows.start + end
+    }
+
+    /// Marks the values of a series within some times that the groups of another block replace.
+    fn mark(&mut self, series: SeriesId, times: &RangeInclusive<i64>, others: &[RowGroup]) {
+        let rows = self.rows_within(series, times);
+        let old = &self.rows;
+
+        for (column, survives) in old.columns.iter().zip(&mut self.survives) {
+            if !survives[rows.clone()].contains(&true) {
+                continue;
+            }
+            let Some((new, new_column)) = find_column(others, column) else { continue };
+            let mut new_rows = new.span_of(series).unwrap_or_default();
+            new_rows.start +=
+                new.times[new_rows.clone()].partition_point(|time| time < times.start());
+
+            // Both ranges ascend by time, so they are walked side by side.
+            for row in rows.clone() {
+                if !survives[row] {
+                    continue;
+                }
+                while !new_rows.is_empty() && new.times[new_rows.start] < old.times[row] {
+                    new_rows.start += 1;
+                }
+                let mut same_time =
+                    new_rows.clone().take_while(|at| new.times[*at] == old.times[row]);
+                if same_time
+                    .any(|at| new.versions[at] > old.versions[row] && new_column.present.get(at))
+                {
+                    survives[row] = false;
+                    self.survivors -= 1;
+                }
+            }
+        }
+    }
+}
+
+/// Finds the column with the field and type of `wanted` among the groups of a block. Bundles ascend
+/// by field, and no column is in two of them.
+fn find_column<'a>(groups: &'a [RowGroup], wanted: &Column) -> Option<(&'a RowGroup, &'a Column)> {
+    let key = |column: &Column| (column.field, column.kind());
+    let is_earlier = |group: &RowGroup| group.columns.last().map(key) < Some(key(wanted));
+    let group = groups.get(groups.partition_point(is_earlier))?;
+    let at = group.columns.binary_search_by_key(&key(wanted), key).ok()?;
+    Some((group, &group.columns[at]))
 }
 
 /// Whether `other` may have replaced rows of `run`.
@@ -70,27 +144,31 @@ impl<'a> OverlappingRuns<'a> {
         Self { shard, examined_run: of, pattern, others: Vec::new() }
     }
 
-    /// For each row of a block, whether it is replaced. Only the rows of `spans` are examined.
-    pub(super) fn replaced(
+    /// Finds out which values of a block are replaced. The block is one row group, or the bundles
+    /// of a sparse series.
+    pub(super) fn examine(
         &mut self,
-        block: &RowGroup,
-        spans: &[SeriesSpan],
-    ) -> Result<Vec<bool>, ShardError> {
+        block: Vec<RowGroup>,
+    ) -> Result<Vec<ExaminedGroup>, ShardError> {
         self.follow_merges()?;
-        let mut replaced = vec![false; block.times.len()];
+        let spans = block.first().map(|group| group.spans.clone()).unwrap_or_default();
+        let mut groups: Vec<_> = block.into_iter().map(ExaminedGroup::new).collect();
         let config = &self.shard.config;
 
-        // Only the first `kept` runs keep their block decoded between calls, to bound the memory.
+        // Later runs replace the most, and the others need not be read once no value is left. Only
+        // the first `kept` runs keep their block decoded between calls, to bound the memory.
         let kept = config.merge_bytes() / 2 / config.block_bytes.max(1) as u64;
-        for (at, other) in (0..).zip(&mut self.others) {
-            for span in spans {
-                other.mark(self.shard, block, span, &mut replaced)?;
+        for (at, other) in (0..).zip(self.others.iter_mut().rev()) {
+            if groups.iter().any(|group| group.survivors > 0) {
+                for span in &spans {
+                    other.mark(self.shard, span.series, &mut groups)?;
+                }
             }
             if let Some(block) = other.block.as_mut().filter(|_| at >= kept) {
-                block.rows.take();
+                block.groups.take();
             }
         }
-        Ok(replaced)
+        Ok(groups)
     }
 
     /// Updates the list to the runs that are live now, because folds and small merges continue
@@ -106,7 +184,7 @@ impl<'a> OverlappingRuns<'a> {
                     versions,
                     pattern: self.pattern,
                     block: None,
-                    next_block_start: (0, i64::MIN),
+                    covered: Range::default(),
                 });
             }
         }
@@ -115,39 +193,33 @@ impl<'a> OverlappingRuns<'a> {
 }
 
 impl OverlapCursor {
-    /// Marks the rows of a span that this run replaces.
+    /// Marks the values of a series that this run replaces.
     fn mark(
         &mut self,
         shard: &OpenShard,
-        old: &RowGroup,
-        span: &SeriesSpan,
-        replaced: &mut [bool],
+        series: SeriesId,
+        old: &mut [ExaminedGroup],
     ) -> Result<(), EnvError> {
-        let series = span.series;
-        let rows = span.range();
-        let before = |time| {
-            rows.start + old.times[rows.clone()].partition_point(|row_time| *row_time < time)
-        };
-
         // Walk over the old rows within this run's times, one of this run's blocks at a time.
-        let mut from = before(self.run.min_time);
-        let end = before(self.run.max_time.saturating_add(1));
-        while from < end {
-            let time = old.times[from];
-            if (series, time) >= self.next_block_start {
-                self.seek(shard, series, time..=old.times[end - 1])?;
+        let mut from = Some(self.run.min_time);
+        while let Some(times) =
+            from.and_then(|from| times_of(old, series, from..=self.run.max_time))
+        {
+            let (first, mut last) = (*times.start(), *times.end());
+            if !self.covered.contains(&(series, first)) {
+                self.seek(shard, series, times)?;
             }
-            let to = if self.next_block_start.0 == series {
-                before(self.next_block_start.1)
-            } else {
-                end
-            };
-            // Damaged keys may be out of order, so this makes sure that the loop advances.
-            let to = to.clamp(from + 1, end);
-            if let Some((new, new_rows)) = self.rows(shard, series, time) {
-                mark_rows(old, from..to, new, new_rows, replaced);
+            if self.covered.end.0 == series {
+                // Damaged keys may be out of order, so this makes sure that the loop advances.
+                last = self.covered.end.1.saturating_sub(1).clamp(first, last);
             }
-            from = to;
+
+            if let Some(new) = self.groups(shard, series, first) {
+                for group in &mut *old {
+                    group.mark(series, &(first..=last), new);
+                }
+            }
+            from = last.checked_add(1);
         }
         Ok(())
     }
@@ -181,65 +253,46 @@ impl OverlapCursor {
             });
             Ok::<_, EnvError>((found, next.and_then(|(key, _)| ours(key))))
         })?;
-        self.next_block_start =
-            next.map_or((SeriesId::MAX, i64::MAX), |key| (key.series, key.start));
+        let mut end = next.map_or((SeriesId::MAX, i64::MAX), |key| (key.series, key.start));
 
         // A skipped block may still matter for later times or series, so those seek again.
         if found.is_none() {
-            let after_times = (series, times.end().saturating_add(1));
-            self.next_block_start = self.next_block_start.min(after_times);
+            end = end.min((series, times.end().saturating_add(1)));
         }
+        let start = found.as_ref().map_or(at, |(key, _)| *key);
+        self.covered = (start.series, start.start)..end;
+
         self.block = found.and_then(|(key, bytes)| {
-            let view = BlockView::parse(&bytes).ok().filter(|view| !view.is_sparse())?;
+            let view = BlockView::parse(&bytes).ok()?;
             let spans = view.spans().to_vec();
             let last_time = view.time_range().1;
-            Some(LazyBlock { key, bytes, spans, last_time, rows: OnceCell::new() })
+            Some(LazyBlock { key, bytes, spans, last_time, groups: OnceCell::new() })
         });
         Ok(())
     }
 
-    /// The rows of a series in the current block, unless all of them lie before `from`.
-    fn rows(
-        &self,
-        shard: &OpenShard,
-        series: SeriesId,
-        from: i64,
-    ) -> Option<(&RowGroup, Range<usize>)> {
+    /// The groups of the current block, if it may have rows of a series at `from` or later.
+    fn groups(&self, shard: &OpenShard, series: SeriesId, from: i64) -> Option<&[RowGroup]> {
         let block = self.block.as_ref().filter(|block| block.last_time >= from)?;
-        let span = block.spans.binary_search_by_key(&series, |span| span.series).ok()?;
-        let decode = || shard.decode(block.key, &block.bytes, self.versions.as_ref()).ok()??.pop();
-        Some((block.rows.get_or_init(decode).as_ref()?, block.spans[span].range()))
+        block.spans.binary_search_by_key(&series, |span| span.series).ok()?;
+        let decode = || {
+            let decoded = shard.decode(block.key, &block.bytes, self.versions.as_ref());
+            decoded.ok().flatten().unwrap_or_default()
+        };
+        Some(block.groups.get_or_init(decode).as_slice())
     }
 }
 
-/// Marks the old rows that one of the new rows replaces. All rows belong to one series.
-fn mark_rows(
-    old: &RowGroup,
-    old_rows: Range<usize>,
-    new: &RowGroup,
-    mut new_rows: Range<usize>,
-    replaced: &mut [bool],
-) {
-    let in_new = |column: &Column| {
-        let key = |column: &Column| (column.field, column.kind());
-        let at = new.columns.binary_search_by_key(&key(column), key).ok()?;
-        Some(&new.columns[at].present)
-    };
-    // Only the fields that some new rows lack have to be compared row by row.
-    let fields = old.columns.iter().map(|column| (&column.present, in_new(column)));
-    let fields: Vec<_> = fields.filter(|(_, new)| !new.is_some_and(Presence::is_all)).collect();
-
-    // Both ranges ascend by time, so they are walked side by side.
-    for row in old_rows {
-        while !new_rows.is_empty() && new.times[new_rows.start] < old.times[row] {
-            new_rows.start += 1;
-        }
-        let mut same_time = new_rows.clone().take_while(|at| new.times[*at] == old.times[row]);
-        replaced[row] |= same_time.any(|at| {
-            new.versions[at] > old.versions[row]
-                && fields
-                    .iter()
-                    .all(|(old, new)| !old.get(row) || new.is_some_and(|present| present.get(at)))
-        });
-    }
+/// The first and the last time that a series has in these groups, among the times `within`.
+fn times_of(
+    groups: &[ExaminedGroup],
+    series: SeriesId,
+    within: RangeInclusive<i64>,
+) -> Option<RangeInclusive<i64>> {
+    let bounds = groups.iter().filter_map(|group| {
+        let times = group.rows.times.get(group.rows_within(series, &within))?;
+        Some((*times.first()?, *times.last()?))
+    });
+    let (first, last) = bounds.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
+    Some(first..=last)
 }

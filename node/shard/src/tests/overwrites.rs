@@ -1,6 +1,8 @@
 //! Rows that are written again leave the large runs, and all other rows stay where they are.
 
 use std::{
+    iter::successors,
+    ops::Range,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -13,6 +15,12 @@ use crate::{
     compact::prune,
     executor::Executor,
     fault::{Fault, Probe},
+    format::{
+        run::{self, BlockKey},
+        state::SortedRun,
+    },
+    store::{handle::ShardTables, slot::ShardStateSlot},
+    write::fresh::MemtableBudget,
 };
 
 const PARTS: i64 = 8;
@@ -69,6 +77,88 @@ fn rows_that_are_written_again_and_again_do_not_pile_up() {
         assert_content(&scan(&store, SHARD), &journal.content(SHARD));
         assert_whole(&store);
     }
+}
+
+/// The number of values in all runs, also those that are overwritten.
+fn stored_values(store: &ShardStore) -> usize {
+    let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
+    let mut values = 0;
+    for run in shard.state().unwrap().runs {
+        let versions = shard.versions(run.id).unwrap();
+        let next = |after| {
+            let find = |txn: &heed::RoTxn<'_>, tables: &ShardTables| {
+                run::block_after(txn, &tables.runs, after).map_err(|error| shard.env.wrap(error))
+            };
+            shard.env.read(find).unwrap()
+        };
+        let blocks = successors(next(BlockKey::before_blocks(run.id)), |(key, _)| next(*key));
+        for (key, bytes) in blocks {
+            let groups = shard.decode(key, &bytes, versions.as_ref()).unwrap().unwrap();
+            let columns = groups.iter().flat_map(|group| &group.columns);
+            values += columns.map(|column| column.present.count()).sum::<usize>();
+        }
+    }
+    values
+}
+
+/// Rows of one series, each with two of 100 fields.
+fn sparse(times: impl Iterator<Item = i64>) -> Vec<Cell> {
+    let row = |time: i64| [0, 50].map(|first| cell(2, time, first + (time * 7 % 50) as u8, time));
+    times.flat_map(row).collect()
+}
+
+#[test]
+fn overwritten_values_are_removed_whatever_rows_and_blocks_they_are_in() {
+    let of_fields = |fields: Range<u8>| -> Vec<Cell> {
+        let row = |time| fields.clone().map(move |field| cell(2, time, field, time));
+        (0..100).flat_map(row).collect()
+    };
+    let second_fields = sparse(0..600).into_iter().filter(|cell| cell.field >= 50).collect();
+    let cases = [
+        ("sparse by sparse", vec![sparse(0..600), sparse(0..600)]),
+        ("a part of the sparse rows", vec![sparse(0..1200), sparse(300..900)]),
+        ("a part of the sparse fields", vec![sparse(0..600), second_fields]),
+        ("sparse by short writes", vec![sparse(0..600), sparse(0..20), sparse(20..400)]),
+        ("dense, field by field", vec![of_fields(0..2), of_fields(0..1), of_fields(1..2)]),
+        ("a part of the dense fields", vec![of_fields(0..4), of_fields(1..4)]),
+    ];
+
+    for (case, writes) in cases {
+        let dir = scratch();
+        let store = open(Config { merge_limit_bytes: 0, block_rows: 100, ..config() }, dir.path());
+        let mut journal = Journal::default();
+        for cells in writes {
+            write(&store, &mut journal, &cells);
+        }
+        settle(&store, SHARD).unwrap();
+
+        let content = journal.content(SHARD);
+        assert_eq!(stored_values(&store), content.len(), "{case}");
+        assert_content(&scan(&store, SHARD), &content);
+        assert_whole(&store);
+    }
+}
+
+#[test]
+fn with_the_default_limits_pruning_is_overdue_after_two_mebibytes() {
+    let slot = ShardStateSlot::new(SHARD, MemtableBudget::new(1));
+    slot.is_overwritten.store(true, Ordering::Relaxed);
+    slot.examined_bytes.store(1 << 20, Ordering::Relaxed);
+    let delivery = |id| SortedRun {
+        id,
+        damaged: false,
+        dense: false,
+        is_format_2: true,
+        blocks: 10,
+        rows: 1000,
+        bytes: 1 << 20,
+        min_time: 0,
+        max_time: 1000,
+    };
+
+    let runs = [1, 2, 3].map(delivery);
+    assert!(!prune::is_overdue(&Config::default(), &slot, &runs[..2]));
+    assert!(prune::is_overdue(&Config::default(), &slot, &runs));
 }
 
 #[test]
@@ -145,6 +235,27 @@ fn a_crash_at_any_step_of_pruning_loses_nothing() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(if soak() { 2_000 } else { 24 }))]
+
+    /// The writes cover different times of a sparse series, and their versions come in any order.
+    #[test]
+    #[ignore = "slow"]
+    fn pruning_of_sparse_rows_changes_no_answer(
+        writes in prop::collection::vec((1_u64..5, 0_i64..300, 1_i64..900, 0_u8..70), 2..5),
+        block_rows in prop_oneof![Just(30), Just(8192)],
+    ) {
+        let dir = scratch();
+        let store = open(Config { merge_limit_bytes: 0, block_rows, ..config() }, dir.path());
+        let mut journal = Journal::default();
+        for (version, first, rows, first_field) in writes {
+            let mut cells = sparse(first..first + rows);
+            cells.retain(|cell| cell.field >= first_field || cell.time == first);
+            journal.append(&store, SHARD, batch(SHARD, version, &cells));
+            fold(&store, SHARD).unwrap();
+            settle(&store, SHARD).unwrap();
+        }
+        assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+        assert_whole(&store);
+    }
 
     /// Versions come in any order and repeat, and rows have any of the fields.
     #[test]
