@@ -139,9 +139,9 @@ fn write_config(root: &Path, config: &str) -> PathBuf {
     file
 }
 
-/// Adds the settings that give folds, merges and repairs the priority of all other threads. With
-/// their default priorities, they would get almost no processor time beside other tests, and every
-/// wait for their work could run out.
+/// Adds the settings that give all background work the priority of other threads. With their
+/// default priorities, dense passes and repairs would get almost no processor time beside other
+/// tests, and every wait for their work could run out.
 #[must_use]
 pub fn with_equal_priorities(config: &str) -> String {
     let lines = ["fold", "merge", "repair"].map(|job| format!("{job}_nice = 0\n"));

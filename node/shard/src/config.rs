@@ -89,14 +89,15 @@ pub struct Config {
     /// from `memory`. More copies rows in larger runs, which need less merging, and lets more
     /// transfers work at once.
     pub repair_bytes: u64,
-    /// Priority of folds, from 0 to 19 (lowest), as for `nice(1)`; default 10. On a busy CPU, a
-    /// smaller number delays acknowledgements, and a larger one lets folds fall behind.
+    /// Priority of folds, merges and purges, from 0 to 19 (lowest), as for `nice(1)`; default 0.
+    /// Writes wait for this work, so with a larger number, a busy CPU can make the node refuse
+    /// them.
     pub fold_nice: u8,
-    /// As `fold_nice`, for merges and dense passes; default 19. A smaller number slows folds down,
-    /// and acknowledgements wait for folds once the memory for fresh data is full.
+    /// As `fold_nice`, for dense passes, which no write waits for; default 19. On a busy CPU, a
+    /// smaller number ends them sooner and slows writes and queries more.
     pub merge_nice: u8,
-    /// As `fold_nice`, for repairs; default 10. On a busy CPU, a smaller number ends repairs sooner
-    /// and slows live writes more.
+    /// As `fold_nice`, for the reads of repairs; default 10. On a busy CPU, a smaller number ends
+    /// repairs sooner and slows live writes more.
     pub repair_nice: u8,
     /// The share of one CPU core that the repair of a lost copy is guaranteed, in percent; default
     /// 50, and at most 90. More rebuilds a lost disk sooner under a flood of writes, and slows
@@ -189,7 +190,7 @@ impl Default for Config {
             compaction_threads: 2,
             compaction_bytes: 256 << 20,
             repair_bytes: 128 << 20,
-            fold_nice: 10,
+            fold_nice: 0,
             merge_nice: 19,
             repair_nice: 10,
             heal_percent: 50,

@@ -2,13 +2,13 @@
 //! that replaces a lost copy. A task declares with [`scope`] that it heals. All other repairs take
 //! only the time that writes leave.
 //!
-//! A flood of writes starves a repair in three ways. Its threads have a low priority, so they wait
-//! for a CPU. It needs the shard's write lock, which folds then hold all the time, so only one
-//! short ingest follows each long fold. And it adds runs, which the starved merges do not remove.
+//! A flood of writes starves a repair in two ways. Its reads have a low priority, so they wait for
+//! a CPU. And it needs the shard's write lock, which folds then hold all the time, so only one
+//! short ingest follows each long fold.
 //!
 //! Invariants: a healing job gets normal priority if earlier ones have run for less than their
 //! share of the time in which they were runnable. While healing has a [`Claim`] on a shard, the
-//! shard's folds pause for healing's share of the time, and its merges get the priority of folds.
+//! shard's folds pause for healing's share of the time.
 //! Live writes then slow down to the rate of the folds (`write::throttle`). A node with spare CPU
 //! time notices none of this.
 

@@ -57,7 +57,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -228,6 +228,8 @@ struct StoreState {
     released: watch::Sender<Sequence>,
     /// Wakes the scheduler of folds and compactions.
     work_wanted: Notify,
+    /// Whether the merges of any shard are behind, as of the scheduler's last search for a job.
+    has_merge_backlog: AtomicBool,
     cancel: CancellationToken,
     tasks: TaskTracker,
 }

@@ -1,5 +1,5 @@
-//! The faults of this module with the default priorities, which are low for the threads of folds,
-//! merges and repairs.
+//! The faults of this module with the default priorities, which are low for the threads of dense
+//! passes and repairs.
 //!
 //! Other tests can starve those threads for minutes, and a process without privileges cannot raise
 //! a priority again. Therefore the nodes restart with equal priorities if a wait is long and the
@@ -75,7 +75,7 @@ impl Priorities {
 /// with a low priority.
 fn waited(thread: &Path) -> Option<Duration> {
     let read = |file| fs::read_to_string(thread.join(file)).ok();
-    read("comm").filter(|name| ["fold", "merge", "repair"].contains(&name.trim()))?;
+    read("comm").filter(|name| ["fold", "dense", "repair"].contains(&name.trim()))?;
     Some(Duration::from_nanos(read("schedstat")?.split(' ').nth(1)?.parse().ok()?))
 }
 

@@ -1,8 +1,8 @@
-//! An ordered parallel map, which spreads the work of one job over several threads.
+//! The extra threads of one job: an ordered parallel map, and a thread of lower priority.
 //!
 //! Invariant: results are taken in the order of their items, on the calling thread, so the number
-//! of threads changes nothing but the time. The extra threads inherit the priority of the caller,
-//! and have ended when it returns.
+//! of threads changes nothing but the time. The threads of the map inherit the priority of the
+//! caller. All extra threads have ended when the call returns.
 
 use std::{
     collections::BTreeMap,
@@ -54,6 +54,29 @@ pub(crate) fn in_order<T: Send, R: Send, E>(
             }
         }
         Ok(())
+    })
+}
+
+/// Runs `work` at a priority that is lower by `nice`, and waits for it. That takes a new thread,
+/// because a thread cannot raise its priority again. If none can start, the caller does the work.
+pub(crate) fn at_lower_priority<T: Send>(name: &str, nice: u8, work: impl Fn() -> T + Sync) -> T {
+    // On other systems, `nice` would lower the priority of the whole process.
+    if nice == 0 || !cfg!(target_os = "linux") {
+        return work();
+    }
+
+    let lowered = || {
+        let _ = rustix::process::nice(nice.into());
+        let done = work();
+        // The allocator keeps freed memory for each thread, and only that thread can return it.
+        quorate_memory::release();
+        done
+    };
+    thread::scope(|scope| {
+        match thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, lowered) {
+            Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            Err(_) => work(),
+        }
     })
 }
 

@@ -135,9 +135,15 @@ impl<'a> WriteJob<'a> {
         }
     }
 
-    /// The pause in percent, which is 0 while merges of the shard are behind.
+    /// The pause in percent, which is 0 while merges are behind.
     pub(crate) fn pause(&self) -> u32 {
-        if merges_are_behind(&self.store.config, self.slot) { 0 } else { self.pause }
+        if self.has_merge_backlog() { 0 } else { self.pause }
+    }
+
+    /// Whether the merges of this shard are behind, or those of another one that needs the thread.
+    fn has_merge_backlog(&self) -> bool {
+        merges_are_behind(&self.store.config, self.slot)
+            || self.store.has_merge_backlog.load(Ordering::Relaxed)
     }
 
     /// Pauses after a transaction, so that other writers get the disk. The pause ends early when
@@ -152,9 +158,9 @@ impl<'a> WriteJob<'a> {
         }
     }
 
-    /// Yields the CPU. Work calls this after each batch or block, about every 100 µs. Despite the
-    /// low priority of this thread, a thread that wakes up might otherwise wait some milliseconds
-    /// for the end of its time slice.
+    /// Yields the CPU. Work calls this after each batch or block, about every 100 µs. A thread that
+    /// wakes up might otherwise wait some milliseconds for the end of this thread's time slice.
+    /// Never call it in a write transaction, which a fold may be waiting for.
     ///
     /// It does not yield while folds or merges are behind, because the kernel may then take away
     /// the rest of the time slice. It does not yield in a dense pass, which might never end on a
@@ -169,7 +175,7 @@ impl<'a> WriteJob<'a> {
     fn may_yield(&self) -> bool {
         let waited_for =
             self.urgent || self.slot.is_waited_for() || self.store.cancel.is_cancelled();
-        !waited_for && !self.draft && !self.is_behind()
+        !waited_for && !self.draft && !self.is_behind() && !self.has_merge_backlog()
     }
 
     /// Whether writes would soon have to wait for folds, or folds for merges.
@@ -299,6 +305,11 @@ mod tests {
         assert!(!job.may_yield(), "merges are behind");
         slot.set_mergeable(1);
         assert!(job.may_yield());
+
+        store.inner.has_merge_backlog.store(true, Ordering::Relaxed);
+        assert!(!job.may_yield(), "the merges of another shard are behind");
+        assert_eq!(WriteJob { pause: 100, ..job }.pause(), 0);
+        store.inner.has_merge_backlog.store(false, Ordering::Relaxed);
 
         let mut version = 1;
         while store.inner.budget.used() < 1_000 {

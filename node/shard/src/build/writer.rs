@@ -399,8 +399,7 @@ impl<'a> SortedRunWriter<'a> {
         }
         let blocks = std::mem::take(&mut self.pending);
         self.pending_bytes = 0;
-        let job = &self.job;
-        job.commit(Step::Commit, |txn, tables| store(job, txn, tables, &blocks))?;
+        self.job.commit(Step::Commit, |txn, tables| store(txn, tables, &blocks))?;
         self.job.at(Step::Committed)
     }
 
@@ -452,11 +451,10 @@ impl RowGroupSink for SortedRunWriter<'_> {
 
 /// Appends `blocks` to the shard's table of runs, within the transaction `txn`.
 pub(crate) fn store(
-    job: &WriteJob<'_>,
     txn: &mut RwTxn<'_>,
     tables: &ShardTables,
     blocks: &[NewBlock],
 ) -> heed::Result<()> {
     let blocks = blocks.iter().map(|(key, block)| (&key[..], &block[..]));
-    append(txn, tables, TableId::Runs, blocks.inspect(|_| job.yield_cpu()))
+    append(txn, tables, TableId::Runs, blocks)
 }

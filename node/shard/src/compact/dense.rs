@@ -33,6 +33,7 @@ use crate::{
     build::{
         assemble::{RowGroupAssembler, RowGroupLimits},
         source::RowSourceTable,
+        threads,
         work::WriteJob,
         writer::{self, SortedRunWriter},
     },
@@ -92,7 +93,7 @@ impl ShardStore {
         self.flush(shard).await?;
         let inner = Arc::clone(&self.inner);
         let Some(slot) = inner.slot(shard) else { return Ok(()) };
-        let pass = PassOptions { min_new_percent: 0, digests, converts: false };
+        let pass = PassOptions { min_new_percent: 0, digests, converts: false, nice: 0 };
         let job = move || inner.densify_by(&slot, pass, slot.begin_merge()?).map(drop);
         self.inner.executor.run(job).await?
     }
@@ -113,23 +114,27 @@ struct PassOptions {
     digests: bool,
     /// Whether the pass also runs only to convert a dense run of format 1.
     converts: bool,
+    /// How much lower the priority is at which the pass writes its draft.
+    nice: u8,
 }
 
 impl StoreState {
-    /// Runs a dense pass, unless another compaction of the shard is running.
+    /// Runs a dense pass, unless another compaction of the shard is running. Most of its work has a
+    /// priority that is lower by `nice`.
     pub(crate) fn densify(
         &self,
         slot: &ShardStateSlot,
         min_new_percent: u64,
+        nice: u8,
     ) -> Result<bool, ShardError> {
         let merge_guard = slot.try_begin_merge()?;
-        let pass = PassOptions { min_new_percent, digests: true, converts: false };
+        let pass = PassOptions { min_new_percent, digests: true, converts: false, nice };
         merge_guard.map_or(Ok(false), |merge_guard| self.densify_by(slot, pass, merge_guard))
     }
 
     /// Runs a dense pass to convert the shard to format 2. It first waits for a running compaction.
     pub(super) fn densify_to_convert(&self, slot: &ShardStateSlot) -> Result<bool, ShardError> {
-        let pass = PassOptions { min_new_percent: 0, digests: true, converts: true };
+        let pass = PassOptions { min_new_percent: 0, digests: true, converts: true, nice: 0 };
         self.densify_by(slot, pass, slot.begin_merge()?)
     }
 
@@ -189,7 +194,10 @@ fn densify(
     store.probe.at(Step::DenseBegins)?;
     shard.check_again()?;
     let job = WriteJob::new(store, slot, &shard);
-    match write(store, slot, &shard, &state, pass) {
+
+    // The steps before and after this one take locks that folds need, so they keep their priority.
+    let write_draft = || write(store, slot, &shard, &state, pass);
+    match threads::at_lower_priority("dense", pass.nice, write_draft) {
         Ok(true) => draft::sync(job)?,
         Ok(false) => return draft::remove(&shard.path).map(|()| false),
         Err(error) => return draft::abandon(job, error).map(|()| false),
@@ -222,7 +230,9 @@ fn write(
     pass: PassOptions,
 ) -> Result<bool, CursorError> {
     let draft = draft::create(shard, store.format.load(Ordering::Relaxed))?;
-    let job = WriteJob { draft: true, long: Some(&[]), ..WriteJob::new(store, slot, &draft) };
+    // Folds wait for the merges of other shards, so a thread of low priority must not take them on.
+    let long = (pass.nice == 0).then_some(&[][..]);
+    let job = WriteJob { draft: true, long, ..WriteJob::new(store, slot, &draft) };
     let folded = slot.fresh().applied();
 
     let mut cursors = Vec::with_capacity(state.runs.len());
@@ -300,7 +310,7 @@ fn write(
     job.commit(Step::Commit, |txn, tables| {
         series.store_rest(txn, tables)?;
         take_ids(txn, tables, last_id)?;
-        writer::store(&job, txn, tables, &finished.blocks)?;
+        writer::store(txn, tables, &finished.blocks)?;
         if let Some(digests) = &digests {
             tables.state.put(txn, stored::KEY, digests)?;
         }

@@ -98,6 +98,7 @@ impl StoreState {
             }
             let busy = if is_own { busy } else { &[] };
             let merged = self.merge_small(slot, MergeScope::Small { busy, limit });
+            let merged = merged.map_err(|error| self.stop_if_damaged(slot, error));
             drop(merge_guard);
             let failed = merged.is_err();
             if log_failure(slot.id, merged) {
@@ -259,9 +260,8 @@ fn replace(
         state.runs.retain(|run| old.iter().all(|old| old.id != run.id));
         state.add(finished.run);
         let record = state.encode();
-        let urgent = job.urgently();
-        urgent.commit(Step::Flip, |txn, tables| {
-            writer::store(&urgent, txn, tables, &finished.blocks)?;
+        job.urgently().commit(Step::Flip, |txn, tables| {
+            writer::store(txn, tables, &finished.blocks)?;
             tables.state.put(txn, state::KEY, &record)
         })?;
     }

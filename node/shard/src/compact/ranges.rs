@@ -143,8 +143,7 @@ fn merge_range<S: RowGroupSink>(
             next = next.into_iter().chain(cursor.series(&mut sources)?).min();
         }
         let Some(series) = next.filter(|series| *series < range.end) else { break };
-        // Check often, because a thread of low priority may take long from one transaction to the
-        // next.
+        // Check often, because a thread that yields may take long from one transaction to the next.
         job.check_cancelled()?;
         assembler.begin(&mut sources, series)?;
         interleave(series, &mut cursors, &mut sources, &mut assembler)?;

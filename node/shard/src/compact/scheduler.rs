@@ -14,9 +14,10 @@
 //! Each tick finds the shards that need a purge. A purge uses the thread of dense passes, but goes
 //! before merges.
 //!
-//! The threads have a low priority, because acknowledgements need the CPU first. Folds rank above
-//! merges, because folds free memory for writes while merges only make reads cheaper. Purges,
-//! overdue pruning and the merges of a shard that healing fills rank with folds.
+//! Writes wait for folds, and folds for merges and purges. So these have normal priority, and get
+//! their share of a busy CPU. They let acknowledgements go first by yielding, which unlike a low
+//! priority can end when they fall behind. Only a dense pass that has a thread to itself writes at
+//! a low priority, and no fold waits for it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,6 +32,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use super::{
     fold_timing::FoldDelays,
+    merge::merges_are_behind,
     prune, purge,
     refusals::CompactionKind,
     watchdog::{self, Watchdog},
@@ -51,21 +53,6 @@ enum ShardJob {
     Dense(Arc<ShardStateSlot>),
 }
 
-impl ShardJob {
-    /// Whether writes slow down until the job is done, so that it needs the higher priority.
-    fn delays_writes(&self, store: &StoreState) -> bool {
-        match self {
-            // Folds wait for the last step of a purge.
-            Self::Fold(_) | Self::Purge(_) => true,
-            // Healing adds runs so fast that folds would soon wait at `max_runs`.
-            Self::Merge(slot) => {
-                slot.is_overdue.load(Ordering::Relaxed) || store.healing_share.is_claimed(slot.id)
-            }
-            Self::Dense(_) => false,
-        }
-    }
-}
-
 /// The jobs that are running, and those that are due.
 #[derive(Default)]
 struct JobSchedule {
@@ -74,6 +61,8 @@ struct JobSchedule {
     merging: BTreeSet<ShardId>,
     /// The number of purges and dense passes among them.
     running_rewrites: usize,
+    /// The shards with a dense pass among them.
+    densifying: BTreeSet<ShardId>,
     /// The shards that get no fold or merge until the next tick, because a job has failed or a fold
     /// has found nothing to do.
     failed: BTreeSet<ShardId>,
@@ -106,6 +95,15 @@ impl JobSchedule {
         !self.merging.contains(&shard) && !self.refused_until.contains_key(&(shard, kind))
     }
 
+    /// Whether a merge will soon reduce the shard's runs. A dense pass gives up after a fold, but
+    /// at its low priority that may take long.
+    fn expects_merge(&self, slot: &ShardStateSlot) -> bool {
+        (self.merging.contains(&slot.id) || slot.is_unmerged())
+            && !self.unmergeable.contains(&slot.id)
+            && !self.densifying.contains(&slot.id)
+            && slot.poisoned().is_none()
+    }
+
     /// The next time at which a job may become due without a notification.
     fn next_wakeup(&self) -> Option<Instant> {
         self.resting_folds.values().map(|pause| pause.until).chain(self.next_pause).min()
@@ -115,9 +113,17 @@ impl JobSchedule {
 /// A pause in the folds of a shard, which leaves the shard to pruning or healing.
 struct FoldPause {
     until: Instant,
-    /// Whether the pause is for healing. It then also ends when healing drops its claim on the
-    /// shard.
+    /// Whether the pause is for healing, and not for pruning.
     is_for_claim: bool,
+}
+
+impl FoldPause {
+    /// Whether healing or pruning still needs the time.
+    fn is_needed(&self, store: &StoreState, shard: ShardId) -> bool {
+        let is_overdue = |slot: Arc<ShardStateSlot>| slot.is_overdue.load(Ordering::Relaxed);
+        store.healing_share.is_claimed(shard)
+            || (!self.is_for_claim && store.slot(shard).is_some_and(is_overdue))
+    }
 }
 
 /// The state that the threads share.
@@ -166,19 +172,15 @@ pub(crate) fn start(store: &Arc<StoreState>) {
     store.tasks.spawn(tick(pool).boxed());
 }
 
-/// Runs one job at a time. Folds and merges have separate threads, because a thread cannot raise
-/// its priority again.
+/// Runs one job at a time, on a thread of its own.
 async fn work(pool: Arc<CompactionPool>) {
-    let StoreState { executor, config, .. } = &*pool.store;
-    let mut folds = executor.worker("fold", config.fold_nice);
-    let mut merges = executor.worker("merge", config.merge_nice);
-    until_closed(&pool, &mut folds, &mut merges).await;
-    folds.end().await;
-    merges.end().await;
+    let mut worker = pool.store.executor.worker("fold", pool.store.config.fold_nice);
+    until_closed(&pool, &mut worker).await;
+    worker.end().await;
 }
 
 /// Waits for jobs and runs them, until the store is closed.
-async fn until_closed(pool: &Arc<CompactionPool>, folds: &mut Worker, merges: &mut Worker) {
+async fn until_closed(pool: &Arc<CompactionPool>, worker: &mut Worker) {
     let store = &pool.store;
     loop {
         let wakeup = pool.schedule.locked().next_wakeup();
@@ -197,7 +199,6 @@ async fn until_closed(pool: &Arc<CompactionPool>, folds: &mut Worker, merges: &m
             }
             let inner = Arc::clone(store);
             let job_pool = Arc::clone(pool);
-            let worker = if job.delays_writes(store) { &mut *folds } else { &mut *merges };
             // The closure updates the plan itself, so the job ends properly even if this task is
             // dropped.
             if worker.run(move || job_pool.run(&inner, job)).await.is_err() {
@@ -264,10 +265,16 @@ impl CompactionPool {
         let schedule = &mut *self.schedule.locked();
         let slots = self.store.slots_snapshot();
         let now = Instant::now();
-        schedule.resting_folds.retain(|shard, pause| {
-            pause.until > now
-                && (!pause.is_for_claim || self.store.healing_share.is_claimed(*shard))
-        });
+        schedule
+            .resting_folds
+            .retain(|shard, pause| pause.until > now && pause.is_needed(&self.store, *shard));
+
+        // The shards share the threads, so the merge of any shard may hold up the one that is
+        // behind.
+        let is_behind = |slot: &Arc<ShardStateSlot>| {
+            merges_are_behind(&self.store.config, slot) && schedule.expects_merge(slot)
+        };
+        self.store.has_merge_backlog.store(slots.iter().any(is_behind), Ordering::Relaxed);
 
         if let Some(slot) = self.next_fold(&slots, schedule, now) {
             schedule.folding.insert(slot.id);
@@ -305,6 +312,7 @@ impl CompactionPool {
             .keys()
             .find(|id| schedule.is_free_for(**id, CompactionKind::Dense))?;
         schedule.merging.insert(id);
+        schedule.densifying.insert(id);
         schedule.running_rewrites += 1;
         schedule.awaiting_dense_pass.remove(&id).map(ShardJob::Dense)
     }
@@ -359,9 +367,7 @@ impl CompactionPool {
 
             // Folds wait at `max_runs`. Otherwise merges could fall behind for ever, and reads
             // would get ever slower.
-            let merges = schedule.merging.contains(&slot.id) || slot.is_unmerged();
-            let waits = merges && !schedule.unmergeable.contains(&slot.id);
-            if waits && slot.mergeable() >= store.config.max_runs {
+            if slot.mergeable() >= store.config.max_runs && schedule.expects_merge(slot) {
                 continue;
             }
 
@@ -402,6 +408,14 @@ impl CompactionPool {
         }
     }
 
+    /// How much lower the priority of a dense pass is than that of other jobs. Without a thread to
+    /// itself, it holds up merges, and so must not be starved either.
+    fn dense_nice(&self) -> u8 {
+        let config = &self.store.config;
+        let has_own_thread = self.max_compactions > self.max_merges;
+        if has_own_thread { config.merge_nice.saturating_sub(config.fold_nice) } else { 0 }
+    }
+
     /// Runs a job and records its outcome in the plan.
     fn run(&self, store: &StoreState, job: ShardJob) {
         let began = Instant::now();
@@ -410,7 +424,9 @@ impl CompactionPool {
             ShardJob::Fold(slot) => (slot, store.fold(slot)),
             ShardJob::Merge(slot) => (slot, store.merge(slot)),
             ShardJob::Purge(slot) => (slot, store.purge(slot)),
-            ShardJob::Dense(slot) => (slot, store.densify(slot, store.config.dense_ratio_percent)),
+            ShardJob::Dense(slot) => {
+                (slot, store.densify(slot, store.config.dense_ratio_percent, self.dense_nice()))
+            }
         };
         let done = done.map_err(|error| store.stop_if_damaged(slot, error));
         let failed = done.is_err();
@@ -457,6 +473,7 @@ impl CompactionPool {
         match &job {
             ShardJob::Fold(_) => schedule.folding.remove(&slot.id),
             ShardJob::Merge(_) | ShardJob::Purge(_) | ShardJob::Dense(_) => {
+                schedule.densifying.remove(&slot.id);
                 schedule.merging.remove(&slot.id)
             }
         };

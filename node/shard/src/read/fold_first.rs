@@ -67,7 +67,9 @@ impl ShardStore {
                 let store = self.clone();
                 let slot = Arc::clone(&slot);
                 let times = times.clone();
-                if !self.run_repair(move || fold_towards(&store.inner, &slot, &times, last)).await?
+                if !self
+                    .write_for_repair(move || fold_towards(&store.inner, &slot, &times, last))
+                    .await?
                 {
                     break;
                 }

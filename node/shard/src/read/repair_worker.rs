@@ -2,7 +2,7 @@
 //!
 //! A low priority keeps repairs out of the way of acknowledgements. A job gets normal priority
 //! instead while a request waits for a repair, or while [`crate::healing`] has had less than its
-//! share of the time.
+//! share of the time. A job that writes to a shard always has it, because folds wait for its locks.
 
 use std::{
     sync::{Arc, Mutex},
@@ -70,6 +70,23 @@ impl ShardStore {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Stopped> {
+        self.run_repair_at(self.inner.config.repair_nice, work).await
+    }
+
+    /// Like [`Self::run_repair`], for work that keeps folds or merges from its shard.
+    pub(crate) async fn write_for_repair<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Stopped> {
+        self.run_repair_at(self.inner.config.fold_nice, work).await
+    }
+
+    /// Runs a job with the priority `nice`, unless it is urgent.
+    async fn run_repair_at<T: Send + 'static>(
+        &self,
+        nice: u8,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Stopped> {
         let store = Arc::clone(&self.inner);
         let threads = &self.inner.repair_threads;
 
@@ -78,7 +95,7 @@ impl ShardStore {
         let has_share = store.healing_share.applies();
         let is_awaited = threads.awaited_until.locked().is_some_and(|until| Instant::now() < until);
         let is_urgent = is_awaited || (has_share && store.healing_share.is_owed());
-        let nice = if is_urgent { 0 } else { store.config.repair_nice };
+        let nice = if is_urgent { 0 } else { nice };
         if has_share {
             let priority = if nice == 0 { "normal" } else { "low" };
             metrics::counter!("quorate_shard_healing_jobs_total", "priority" => priority)

@@ -263,6 +263,7 @@ impl ShardStore {
             found_applied,
             released: watch::Sender::new(Sequence(0)),
             work_wanted: Notify::new(),
+            has_merge_backlog: false.into(),
             cancel: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };

@@ -45,7 +45,7 @@ fn model(journal: &Journal) -> Content {
 }
 
 fn densify(store: &ShardStore, percent: u64) -> Result<bool, ShardError> {
-    store.inner.densify(&store.inner.slot(SHARD).unwrap(), percent)
+    store.inner.densify(&store.inner.slot(SHARD).unwrap(), percent, 0)
 }
 
 fn is_dense(store: &ShardStore) -> Vec<bool> {

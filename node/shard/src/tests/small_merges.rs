@@ -15,6 +15,7 @@ use crate::{
     compact::{draft, merge},
     executor::Executor,
     fault::Step,
+    format::run::BlockKey,
 };
 
 const OTHER: ShardId = ShardId(SHARD.0 + 1);
@@ -141,6 +142,46 @@ fn small_runs_are_merged_during_a_dense_pass_of_another_shard() {
     now(busy.store.densify(SHARD)).unwrap();
     assert!(busy.visitor.visits.lock().unwrap().contains(&Step::Replaced));
     busy.assert_kept_up(OTHER);
+}
+
+#[test]
+fn a_dense_pass_of_low_priority_leaves_the_merges_of_other_shards_to_other_threads() {
+    let dir = scratch();
+    let store = open(config(), dir.path());
+    let mut journal = Journal::default();
+    for shard in std::iter::repeat_n(OTHER, MAX_RUNS).chain([SHARD]) {
+        let time = journal.records.len() as i64;
+        journal.append(&store, shard, batch(shard, 1, &[cell(1, time, 0, 1)]));
+        fold(&store, shard).unwrap();
+    }
+
+    assert!(store.inner.densify(&store.inner.slot(SHARD).unwrap(), 0, 1).unwrap());
+    assert_eq!(runs(&store, OTHER), MAX_RUNS);
+}
+
+#[test]
+fn damage_that_a_small_merge_finds_stops_its_shard_and_not_the_long_compaction() {
+    let dir = scratch();
+    let store = open(config(), dir.path());
+    let mut journal = Journal::default();
+    for shard in std::iter::repeat_n(OTHER, MAX_RUNS).chain([SHARD]) {
+        let time = journal.records.len() as i64;
+        journal.append(&store, shard, batch(shard, 1, &[cell(1, time, 0, 1)]));
+        fold(&store, shard).unwrap();
+    }
+    let other = store.inner.open.pin(OTHER).unwrap().unwrap();
+    let run = other.state().unwrap().runs[0].id;
+    let lose_block = other.env.write(|txn, tables| {
+        let before = BlockKey::before_blocks(run).encode();
+        let key = tables.runs.get_greater_than(txn, &before)?.unwrap().0.to_vec();
+        tables.runs.delete(txn, &key)
+    });
+    assert!(lose_block.unwrap());
+    drop(other);
+
+    now(store.densify(SHARD)).unwrap();
+    assert_eq!(store.damaged(), [OTHER]);
+    assert_content(&scan(&store, SHARD), &journal.content(SHARD));
 }
 
 #[test]

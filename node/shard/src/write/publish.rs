@@ -79,7 +79,7 @@ pub(crate) fn make_live(
     let record = state.encode();
     job.commit(Step::Flip, |txn, tables| {
         assignment.finish(txn, tables)?;
-        writer::store(&job, txn, tables, &finished.blocks)?;
+        writer::store(txn, tables, &finished.blocks)?;
         tables.state.put(txn, state::KEY, &record)
     })?;
     job.at(Step::Flipped)?;

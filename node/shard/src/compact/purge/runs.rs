@@ -139,7 +139,7 @@ impl<'a> RunCopier<'a> {
         }
 
         let finished = writer.finish()?;
-        job.commit(Step::Commit, |txn, tables| writer::store(&job, txn, tables, &finished.blocks))?;
+        job.commit(Step::Commit, |txn, tables| writer::store(txn, tables, &finished.blocks))?;
         job.at(Step::Committed)?;
 
         if let (Some(buckets), Some(new)) = (buckets, &finished.run) {

@@ -156,13 +156,8 @@ fn after_a_fold_healing_has_the_shard_for_as_long_unless_it_ends_first() {
     let mut journal = Journal::default();
     let pool = pool(&store, 0);
     let mut write = || journal.append(&store, SHARD, batch(SHARD, 1, &[cell(1, 1, 0, 1)]));
-    let merge = ShardJob::Merge({
-        write();
-        store.inner.slot(SHARD).unwrap()
-    });
-    assert!(!merge.delays_writes(&store.inner));
+    write();
     let claim = now(healing::scope(true, async { store.claim(SHARD) }));
-    assert!(merge.delays_writes(&store.inner));
 
     let began = Instant::now();
     pool.run(&store.inner, pool.next().unwrap());
@@ -185,6 +180,7 @@ async fn a_rest_holds_up_no_other_shard_and_ends_by_itself() {
     }
     let pause = FoldPause { until: Instant::now() + Duration::from_secs(1), is_for_claim: false };
     pool.schedule.locked().resting_folds.insert(ShardId(1), pause);
+    store.inner.slot(ShardId(1)).unwrap().is_overdue.store(true, Ordering::Relaxed);
     store.inner.work_wanted.notify_one();
     let folded = || shards.map(|id| store.inner.slot(id).unwrap().fresh().first().is_none());
     tokio::spawn(work(pool));
@@ -192,6 +188,118 @@ async fn a_rest_holds_up_no_other_shard_and_ends_by_itself() {
     assert_eq!(folded(), [false, true]);
     sleep(Duration::from_millis(20)).await;
     assert_eq!(folded(), [true, true]);
+}
+
+#[test]
+fn a_rest_for_pruning_ends_when_that_has_caught_up() {
+    let dir = scratch();
+    let store = open(Config { fold_bytes: 1, ..tiny() }, dir.path());
+    Journal::default().append(&store, SHARD, batch(SHARD, 1, &[cell(1, 1, 0, 1)]));
+    let slot = store.inner.slot(SHARD).unwrap();
+    slot.take_unmerged();
+    let pool = pool(&store, 0);
+    let until = Instant::now() + Duration::from_secs(3600);
+    pool.schedule.locked().resting_folds.insert(SHARD, FoldPause { until, is_for_claim: false });
+
+    slot.is_overdue.store(true, Ordering::Relaxed);
+    assert!(pool.next().is_none());
+    slot.is_overdue.store(false, Ordering::Relaxed);
+    assert!(matches!(pool.next(), Some(ShardJob::Fold(_))));
+}
+
+#[test]
+fn a_backlog_of_one_shard_hurries_the_merges_of_all_until_it_is_gone() {
+    let dir = scratch();
+    let store = open(Config { max_runs: 2, ..tiny() }, dir.path());
+    let mut journal = Journal::default();
+    let pool = pool(&store, 0);
+    for time in 0..2 {
+        journal.append(&store, SHARD, batch(SHARD, 1, &[cell(1, time, 0, 1)]));
+        fold(&store, SHARD).unwrap();
+    }
+    let has_backlog = || store.inner.has_merge_backlog.load(Ordering::Relaxed);
+
+    let merge = pool.next().unwrap();
+    assert!(has_backlog());
+    pool.run(&store.inner, merge);
+    pool.next();
+    assert!(!has_backlog());
+}
+
+#[test]
+fn no_fold_waits_for_a_dense_pass_to_give_up() {
+    let dir = scratch();
+    let store = open(Config { max_runs: 1, fold_bytes: 1, ..tiny() }, dir.path());
+    let mut journal = Journal::default();
+    let pool = pool(&store, 0);
+    journal.append(&store, SHARD, batch(SHARD, 1, &[cell(1, 1, 0, 1)]));
+    fold(&store, SHARD).unwrap();
+    store.set_over(SHARD);
+    store.inner.slot(SHARD).unwrap().take_unmerged();
+    pool.tick();
+    assert!(matches!(pool.next(), Some(ShardJob::Dense(_))));
+
+    journal.append(&store, SHARD, batch(SHARD, 2, &[cell(1, 2, 0, 1)]));
+    assert!(matches!(pool.next(), Some(ShardJob::Fold(_))));
+}
+
+/// Records the nice value of the thread at each step.
+#[cfg(target_os = "linux")]
+#[derive(Default)]
+struct Priorities(Mutex<Vec<(Step, i32)>>);
+
+#[cfg(target_os = "linux")]
+impl crate::fault::Probe for Priorities {
+    fn at(&self, step: Step) -> Result<(), crate::fault::Fault> {
+        self.0.locked().push((step, rustix::process::getpriority_process(None).unwrap()));
+        Ok(())
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn only_the_draft_of_a_dense_pass_is_written_at_a_low_priority() {
+    let dir = scratch();
+    let priorities = Arc::new(Priorities::default());
+    let config = Config { fold_bytes: 1, merge_nice: 2, ..tiny() };
+    let probe = Arc::clone(&priorities);
+    let store = ShardStore::open_probed(config, dir.path(), Executor::Thread, probe).unwrap();
+    assert_eq!(pool(&store, 0).dense_nice(), 0, "merges would wait for its thread");
+    let pool = Arc::new(CompactionPool { max_compactions: 2, ..pool(&store, 0) });
+    let worker = tokio::spawn(work(Arc::clone(&pool)));
+
+    let normal = rustix::process::getpriority_process(None).unwrap();
+    let low_steps_until = async |last: Step| {
+        store.inner.work_wanted.notify_one();
+        let is_over = || {
+            let schedule = pool.schedule.locked();
+            let is_idle = schedule.folding.is_empty() && schedule.merging.is_empty();
+            is_idle && priorities.0.locked().iter().any(|(step, _)| *step == last)
+        };
+        let deadline = Instant::now() + Duration::from_secs(120);
+        while !is_over() {
+            assert!(Instant::now() < deadline, "{last:?} is not reached");
+            sleep(Duration::from_millis(2)).await;
+        }
+        let steps = std::mem::take(&mut *priorities.0.locked());
+        steps.into_iter().filter(|(_, nice)| *nice != normal).collect::<Vec<_>>()
+    };
+
+    // A fold, a repair that adds a second run, and the merge of both.
+    Journal::default().append(&store, SHARD, batch(SHARD, 1, &[cell(1, 1, 0, 1)]));
+    assert_eq!(low_steps_until(Step::FoldBegins).await, []);
+    let rows = store.scan(SHARD, ScanFilter::default()).unwrap().map(Result::unwrap).collect();
+    store.ingest(SHARD, rows).await.unwrap();
+    assert_eq!(low_steps_until(Step::Deleted).await, []);
+
+    store.set_over(SHARD);
+    pool.tick();
+    let low = low_steps_until(Step::Replaced).await;
+    assert!(!low.is_empty() || normal == 19);
+    assert!(low.iter().all(|(step, _)| [Step::Commit, Step::Committed].contains(step)), "{low:?}");
+
+    store.close().await;
+    worker.await.unwrap();
 }
 
 /// The ticks at which a shard is folded that gets a row in `every` so many of its first 130 ticks.
