@@ -37,9 +37,9 @@ use quorate_protocol::{
     hello::{Hello, Introduction},
     id::{ClusterId, Epoch, NodeId},
     message::{
-        Aggregate, Compare, Digest, Failure, Follow, Gather, Hints, List, ListUnion, Measure,
-        MetaGet, MetaSync, MetaWatch, Ping, Probe, Pull, ReadImage, Repair, Scan, Select, Status,
-        Survey, Vitals,
+        Aggregate, Compare, Digest, DiskVitals, Failure, Follow, Gather, Hints, List, ListUnion,
+        Measure, MetaGet, MetaSync, MetaWatch, Ping, Probe, Pull, ReadImage, Repair, Scan, Select,
+        Status, Survey,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -125,7 +125,7 @@ impl Service for NodeService {
         }
     }
 
-    fn vitals(&self, asker: NodeId) -> Option<Vitals> {
+    fn vitals(&self, asker: NodeId) -> Option<DiskVitals> {
         Some(self.services.disk_health.vitals(asker))
     }
 

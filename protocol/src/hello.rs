@@ -14,7 +14,7 @@ use crate::{
 /// The ALPN token: the major version of the protocol.
 pub const ALPN: &[u8] = b"quorate/1";
 /// The highest minor version this side speaks.
-pub const MINOR: u16 = 9;
+pub const MINOR: u16 = 10;
 /// The first minor version in which both sides append an `Introduction` to their first message.
 pub const INTRODUCED: u16 = 1;
 

@@ -107,7 +107,7 @@ pub use self::{
         ReadHandover, ShardPosition, TurnKept,
     },
     usage::{Measure, Measured, Measures},
-    vitals::{ReadVitals, Vitals},
+    vitals::{DiskVitals, ReadDiskVitals, ReadVitals, Vitals},
     write::{
         Answer, Deliver, Delivered, Fate, HandOn, HandedOn, HintAnswer, HintFate, HintFated,
         HintItem, Mark, Marked, OrderedWrite, OrderedWritten, Write, Written,

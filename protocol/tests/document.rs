@@ -64,6 +64,8 @@ fn types() -> Types {
     types.add::<Introduction>();
     types.add::<OrderedWrite>();
     types.add::<OrderedWritten>();
+    types.add::<ReadDiskVitals>();
+    types.add::<DiskVitals>();
     types.add::<Notice>();
     types.add::<MemoryUse>();
     types.add::<ShardState>();

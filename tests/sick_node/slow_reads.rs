@@ -3,9 +3,13 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_client::{Client, Level, Point, Query, WriteOptions};
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{
+    id::{MetaIndex, NodeId},
+    message::{DiskVitals, ReadDiskVitals, ReadVitals, Scan},
+};
 use quorate_status::Snapshot;
 use quorate_tests::harness::{
     cluster::{Cluster, DiskFault, Plan},
@@ -13,6 +17,7 @@ use quorate_tests::harness::{
     limit::simulated,
     load::{EPOCH, batch_of},
     observe::{create_database, export_query},
+    raw::Raw,
 };
 use tokio::time::{Instant, sleep};
 
@@ -89,8 +94,9 @@ fn gateways_leave_a_slow_disk_within_ten_seconds_and_return_when_it_is_well() {
         let finding = format!("finds {} much slower", gateways[0].map().name_of(ONE));
         let mut added = notices(&gateways[0]).await;
         added.retain(|notice| !before.contains(notice));
-        assert_eq!(added.len(), 2, "{added:?}");
-        for (kind, detail) in &added {
+        assert_eq!(added.len(), 3, "{added:?}");
+        assert!(cluster.node(ONE).view().health().to_json().contains("slow_reads"));
+        for (kind, detail) in added.iter().filter(|(kind, _)| kind != "slow_reads") {
             assert!(kind == "slow_node" && detail.contains(&finding), "{added:?}");
         }
 
@@ -100,6 +106,95 @@ fn gateways_leave_a_slow_disk_within_ten_seconds_and_return_when_it_is_well() {
         let slowest = refresh_all(SECOND).await;
         assert!(slowest.iter().all(|took| *took > SECOND / 4), "{slowest:?}");
         assert_eq!(notices(&gateways[0]).await, before);
+        cluster.finish().await;
+    });
+}
+
+async fn disk_vitals(raw: &Raw, gateway: &Client, node: NodeId) -> DiskVitals {
+    let connection = raw.connect(&gateway.map(), node).await;
+    let deadline = Instant::now() + SECOND;
+    connection.request(&ReadDiskVitals {}, Bytes::new(), deadline).await.unwrap().0
+}
+
+/// Keeps a read waiting on the node for a map that never comes.
+async fn wait_for_map(raw: &Raw, gateway: &Client, node: NodeId) {
+    let map = gateway.map();
+    let connection = raw.connect(&map, node).await;
+    let request = Scan {
+        shard: map.shards().next().unwrap().shard.id,
+        meta_index: MetaIndex(map.index.0 + 1_000),
+        measurement: None,
+        tags: Vec::new(),
+        fields: Vec::new(),
+        from: i64::MIN,
+        to: i64::MAX,
+        after: None,
+        limit: 0,
+        rows: 0,
+    };
+    loop {
+        let deadline = Instant::now() + SECOND * 30;
+        connection.exchange(&request, Bytes::new(), deadline, 1 << 20).await.unwrap_err();
+    }
+}
+
+#[test]
+fn a_slow_disk_is_found_although_reads_on_the_other_nodes_wait_for_the_map() {
+    simulated(async {
+        let gauges = Gauges::install();
+        let (mut cluster, [gateway, _]) = start(3, 1).await;
+        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
+        let informations = gauges.sum("quorate_information");
+        cluster.spoil_disk(ONE, disk(40, 8));
+
+        let waits = join_all([TWO, THREE].map(|node| wait_for_map(&raw, &gateway, node)));
+        let reads = async {
+            let end = Instant::now() + SECOND * 10;
+            while Instant::now() < end {
+                let query = Query { node: Some(ONE), ..Query::all("db") };
+                export_query(&gateway, query).await.unwrap();
+            }
+            sleep(SECOND).await;
+            assert!(disk_vitals(&raw, &gateway, TWO).await.vitals.blocked_read_ms > 0);
+            disk_vitals(&raw, &gateway, ONE).await
+        };
+        let found = tokio::select! {
+            biased;
+            found = reads => found,
+            _ = waits => unreachable!(),
+        };
+        assert!(found.has_slow_reads && found.request_ms >= Some(40), "{found:?}");
+        assert_eq!((found.usual_request_ms, found.vitals.blocked_read_ms), (Some(1), 0));
+        assert!(gauges.sum("quorate_information") > informations);
+        assert!(cluster.node(ONE).view().health().to_json().contains("slow_reads"));
+
+        // A client of an earlier version gets no field that it does not know.
+        raw.set_minor(ReadDiskVitals::MINOR - 1);
+        let connection = raw.connect(&gateway.map(), ONE).await;
+        let deadline = Instant::now() + SECOND;
+        let (vitals, _) = connection.request(&ReadVitals {}, Bytes::new(), deadline).await.unwrap();
+        assert_eq!(vitals.blocked_read_ms, 0);
+        assert!(connection.request(&ReadDiskVitals {}, Bytes::new(), deadline).await.is_err());
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn members_of_an_earlier_version_are_left_out_of_the_comparison() {
+    simulated(async {
+        let (mut cluster, [gateway, _]) = start(4, 1).await;
+        cluster.stop(TWO).await;
+        cluster.set_minor(TWO, ReadDiskVitals::MINOR - 1);
+        cluster.restart(TWO).await;
+        sleep(SECOND * 15).await;
+        cluster.spoil_disk(ONE, disk(80, 8));
+        cluster.spoil_disk(THREE, disk(5, 0));
+
+        refresh_for(SECOND * 9, &gateway, Level::Quorum).await;
+        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
+        let found = disk_vitals(&raw, &gateway, ONE).await;
+        assert!(found.has_slow_reads && found.usual_request_ms >= Some(5), "{found:?}");
+        assert_eq!(gateway.admin().slow_nodes(), [ONE]);
         cluster.finish().await;
     });
 }

@@ -163,7 +163,7 @@ impl ClientCore {
         let mut unwell: Vec<(ProbeFinding, Arc<Connection>)> = Vec::new();
         let attempt = |connection: Arc<Connection>| async move {
             let vitals = read_vitals(&connection, deadline).await.ok_or(None)?;
-            let finding = ProbeFinding { vitals, ..ProbeFinding::default() };
+            let finding = ProbeFinding::of(&vitals);
             match finding.rank(&ProbeFinding::default()) {
                 HealthRank::Well => Ok(connection),
                 _ => Err(Some((finding, connection))),

@@ -17,7 +17,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     id::{MetaIndex, NodeId},
-    message::{Ping, ReadVitals, Vitals},
+    message::{DiskVitals, Ping, ReadDiskVitals, ReadVitals, Vitals},
 };
 use quorate_transport::{connection::Connection, pool::PeerHandle, usage::NodeTraffic};
 use tokio::{
@@ -306,7 +306,7 @@ impl ClientCore {
         let downloaded = downloaded(&before, &traffic);
         let losses = self.probes.with(|ranking| ranking.losses(&traffic));
         tracing::trace!(%node, ?took, downloaded, ?losses, ?vitals, "probed");
-        Some((node, ProbeFinding { took, downloaded, losses, vitals: vitals? }))
+        Some((node, ProbeFinding { took, downloaded, losses, ..ProbeFinding::of(&vitals?) }))
     }
 }
 
@@ -333,10 +333,17 @@ pub(super) fn next_check(begun: Instant) -> Instant {
 
 /// Asks a node for its vitals, which are its disk latencies and its map index. A node of an earlier
 /// version can only show that it answers.
-pub(super) async fn read_vitals(connection: &Connection, deadline: Instant) -> Option<Vitals> {
-    if connection.welcome().minor >= ReadVitals::MINOR {
-        return Some(connection.request(&ReadVitals {}, Bytes::new(), deadline).await.ok()?.0);
+pub(super) async fn read_vitals(connection: &Connection, deadline: Instant) -> Option<DiskVitals> {
+    let minor = connection.welcome().minor;
+    if minor >= ReadDiskVitals::MINOR {
+        return Some(connection.request(&ReadDiskVitals {}, Bytes::new(), deadline).await.ok()?.0);
     }
-    connection.request(&Ping {}, Bytes::new(), deadline).await.ok()?;
-    Some(Vitals { meta_index: MetaIndex(u64::MAX), ..Vitals::default() })
+
+    let vitals = if minor >= ReadVitals::MINOR {
+        connection.request(&ReadVitals {}, Bytes::new(), deadline).await.ok()?.0
+    } else {
+        connection.request(&Ping {}, Bytes::new(), deadline).await.ok()?;
+        Vitals { meta_index: MetaIndex(u64::MAX), ..Vitals::default() }
+    };
+    Some(DiskVitals { vitals, ..DiskVitals::default() })
 }

@@ -14,7 +14,10 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use quorate_protocol::{id::NodeId, message::Vitals};
+use quorate_protocol::{
+    id::NodeId,
+    message::{DiskVitals, Vitals},
+};
 use quorate_transport::usage::NodeTraffic;
 use tokio::time::Instant;
 
@@ -49,6 +52,11 @@ const NARROW_LINK_BYTES_PER_MS: u128 = 500;
 const LOSS_MARGIN: u64 = 30;
 const MIN_LOST_PACKETS: u64 = 3;
 const MEGABYTE: u64 = 1_000_000;
+/// Even on a disk like the others, a request may wait behind this many requests of reads.
+const USUAL_QUEUE: u32 = 16;
+const MAX_USUAL_WAIT_MS: u32 = 2_000;
+/// A small sync makes about this many requests in turn, each of which may wait like that.
+const REQUESTS_PER_SYNC: u32 = 4;
 
 /// The health of a node as this client sees it. Nodes are asked in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,6 +81,7 @@ pub(super) struct ProbeFinding {
     pub(super) downloaded: u64,
     pub(super) losses: PacketLosses,
     pub(super) vitals: Vitals,
+    pub(super) has_slow_reads: bool,
 }
 
 /// The packets that a connection has lost, and the bytes that it has carried in the same period.
@@ -89,6 +98,19 @@ impl PacketLosses {
 }
 
 impl ProbeFinding {
+    /// Takes a node's figures without the waits that the other members' disks would cause too. A
+    /// node with cold reads then does not look blocked beside idle nodes with equal disks.
+    pub(super) fn of(answer: &DiskVitals) -> Self {
+        let request_ms = answer.usual_request_ms.unwrap_or(0);
+        let usual_wait_ms = request_ms.saturating_mul(USUAL_QUEUE).min(MAX_USUAL_WAIT_MS);
+        let vitals = Vitals {
+            sync_ms: answer.vitals.sync_ms.saturating_sub(usual_wait_ms * REQUESTS_PER_SYNC),
+            blocked_read_ms: answer.vitals.blocked_read_ms.saturating_sub(usual_wait_ms),
+            ..answer.vitals
+        };
+        Self { vitals, has_slow_reads: answer.has_slow_reads, ..Self::default() }
+    }
+
     /// Ranks the probed node against `usual`, the finding for a typical node.
     pub(super) fn rank(&self, usual: &Self) -> HealthRank {
         let exceeds = |ms: fn(&Vitals) -> u32| {
@@ -114,6 +136,7 @@ impl ProbeFinding {
         if self.vitals.is_withdrawn
             || is_late
             || is_lossy
+            || (self.has_slow_reads && !usual.has_slow_reads)
             || exceeds(|vitals| vitals.blocked_read_ms)
         {
             HealthRank::Stalled
@@ -145,6 +168,7 @@ impl ProbeFinding {
             downloaded: 0,
             losses,
             vitals,
+            has_slow_reads: median(all().map(|finding| finding.has_slow_reads), asked)?,
         })
     }
 }

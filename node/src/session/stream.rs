@@ -13,7 +13,7 @@ use quorate_protocol::{
     code::{Close, Code},
     frame::{Frame, FrameError, Message},
     message::{
-        Cancel, Ping, Pong, ReadVitals,
+        Cancel, Ping, Pong, ReadDiskVitals, ReadVitals,
         nature::{Class, is_long, is_query, keeps_payload},
     },
 };
@@ -297,9 +297,13 @@ impl RequestStream {
         // before the limit on unanswered requests is applied, because requests that wait for a hung
         // disk may have used up that limit.
         if request.op == ReadVitals::OP
-            && let Some(vitals) = self.session.shared.service.vitals(self.session.peer.node)
+            && let Some(answer) = self.session.shared.service.vitals(self.session.peer.node)
         {
-            self.answer_at_once(request.id, &vitals).await;
+            if self.session.peer.minor >= ReadDiskVitals::MINOR {
+                self.answer_at_once(request.id, &answer).await;
+            } else {
+                self.answer_at_once(request.id, &answer.vitals).await;
+            }
             return Ok(());
         }
 

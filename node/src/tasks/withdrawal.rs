@@ -34,9 +34,9 @@ use quorate_protocol::{
     frame::Message,
     id::NodeId,
     message::{
-        Aggregate, CheckPassword, Compare, Deliver, Digest, Failure, Gather, Ingest, List,
-        ListDefinitions, ListUnion, Mark, Measure, Notice, Pull, ReadImage, Scan, Select, Span,
-        Tokens, Vitals, Write,
+        Aggregate, CheckPassword, Compare, Deliver, Digest, DiskVitals, Failure, Gather, Ingest,
+        List, ListDefinitions, ListUnion, Mark, Measure, Notice, Pull, ReadImage, Scan, Select,
+        Span, Tokens, Vitals, Write,
     },
 };
 use tokio::time::{Instant, sleep};
@@ -102,25 +102,24 @@ impl DiskHealthMonitor {
     }
 
     /// Answers `ReadVitals`.
-    pub(crate) fn vitals(&self, asker: NodeId) -> Vitals {
-        let mut times = self.cx.disk.times();
-        if asker == NodeId(0) {
-            self.reads.adjust_for_client(&mut times);
-        } else {
+    pub(crate) fn vitals(&self, asker: NodeId) -> DiskVitals {
+        // An idle node knows nothing about its disk, so a member's request makes it measure.
+        if asker != NodeId(0) {
             self.probe.request_for_peer();
-            self.reads.adjust_for_member(&mut times);
+            self.reads.request_for_peer();
         }
 
-        let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-        Vitals {
+        let times = self.cx.disk.times();
+        let vitals = Vitals {
             meta_index: self.cx.routing.index(),
             is_withdrawn: self.is_on()
                 || self.has_failed()
                 || self.cx.meta.is_stuck()
                 || self.replicas.data.was_gone(),
-            sync_ms: ms(times.sync),
-            blocked_read_ms: ms(times.blocked_read),
-        }
+            sync_ms: millis(times.sync),
+            blocked_read_ms: millis(times.blocked_read),
+        };
+        self.reads.append_to(vitals)
     }
 
     /// Refuses a request that this node's disk would block, if the other nodes can serve it.
@@ -289,6 +288,10 @@ pub(crate) async fn run(disk_health: Arc<DiskHealthMonitor>) {
         disk_health.update_verdict(symptoms, stays_resigned, well);
         sleep(SICK_INTERVAL).await;
     }
+}
+
+fn millis(time: Duration) -> u32 {
+    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
 }
 
 const fn stores_points(op: u16) -> bool {

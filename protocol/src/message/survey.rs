@@ -58,6 +58,7 @@ impl Notice {
                 | "refilling"
                 | "restoring"
                 | "slow_node"
+                | "slow_reads"
                 | "versions_ahead"
         )
     }

@@ -137,6 +137,7 @@ pub(crate) fn cases() -> Vec<Case> {
         case("versions-accepted", 2, VersionsAccepted { version: Some(Version(7)) }, b""),
         case("read-vitals", 2, ReadVitals {}, b""),
         case("vitals", 2, Vitals { meta_index: MetaIndex(12), is_withdrawn: true, sync_ms: 1000, blocked_read_ms: 3 }, b""),
+        case("disk-vitals", 2, DiskVitals { vitals: Vitals { meta_index: MetaIndex(12), is_withdrawn: false, sync_ms: 5, blocked_read_ms: 3 }, request_ms: Some(80), usual_request_ms: Some(2), has_slow_reads: true }, b""),
         case("report-loss", 2, ReportLoss { source: 7, for_ms: 1000, detail: "lost".into() }, b""),
         case("loss-reported", 2, LossReported {}, b""),
         case("span", 34, Span { shard: ShardId(7), meta_index: MetaIndex(12) }, b""),

@@ -15,6 +15,7 @@ impl NodeServices {
     pub(crate) fn notices(&self) -> Vec<Notice> {
         let mut all = Vec::new();
         all.extend(self.disk_health.notice());
+        all.extend(self.disk_health.slow_reads_notice());
         all.extend(self.metadata_notice());
         all.extend(self.repairs.stopped_shards_notice());
         all.extend(self.repairs.damage_notice());

@@ -11,25 +11,27 @@
 //!   asks the members only if its own request is slow.
 //! - A disk is slow only in comparison with the others. Its latency counts without its queue, and
 //!   theirs count with it, so load does not make an equally good disk look slow.
-//! - The finding changes only what clients are told. It causes no withdrawal.
+//! - The finding changes only what clients and operators are told. It causes no withdrawal.
 
 use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
 
+use bytes::Bytes;
+use futures_util::future::join_all;
 use quorate_memory::MutexExt;
-use quorate_protocol::cold::ColdSort;
+use quorate_protocol::{
+    cold::ColdSort,
+    message::{DiskVitals, Notice, ReadDiskVitals, Vitals},
+};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
 };
 
-use super::{DiskHealthMonitor, vitals_of_others};
-use crate::{
-    context::NodeContext,
-    disk_watch::{LatencySample, SUSPECT, Times},
-};
+use super::{DiskHealthMonitor, millis};
+use crate::{context::NodeContext, disk_watch::LatencySample, notice::notice};
 
 /// A quicker request is never slow. This is about twice the time of a healthy hard disk.
 const SLOW_REQUEST: Duration = Duration::from_millis(25);
@@ -48,18 +50,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The members' requests cause at most one sample in this time.
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The range of the latency that members are told. Zero would mean that there is no figure, and a
-/// member takes [`SUSPECT`] for a stall.
-const MIN_REPORTED: Duration = Duration::from_millis(1);
-const MAX_REPORTED: Duration = Duration::from_millis(500);
-
-/// Even on a disk like the others, a request may wait behind this many requests of reads.
-const USUAL_QUEUE: u32 = 16;
-const MAX_USUAL_WAIT: Duration = Duration::from_secs(2);
-/// A small sync makes about this many requests in turn, each of which may wait like that.
-const REQUESTS_PER_SYNC: u32 = 4;
-/// The usual wait outlasts the reads, because the syncs that they have delayed still count.
-const USUAL_WAIT_LIFETIME: Duration = Duration::from_secs(20);
+/// The members' latency outlasts the reads, because the syncs that they have delayed still count.
+const USUAL_LIFETIME: Duration = Duration::from_secs(20);
 
 /// The latency of this node's disk for reads, and how it compares with the others.
 #[derive(Default)]
@@ -77,8 +69,8 @@ struct LatencyState {
     latest: Option<Duration>,
     /// That sample, until a comparison has counted it.
     uncounted: Option<LatencySample>,
-    /// How long a request may wait merely because all disks are slow, as of `compared_at`.
-    usual_wait: Duration,
+    /// The latency of the other members, as of `compared_at`.
+    usual: Option<Duration>,
     compared_at: Option<Instant>,
     outliers: u32,
     is_slow: bool,
@@ -93,7 +85,7 @@ impl LatencyState {
 
     /// Compares the newest sample with `usual`, the latency of the other members.
     fn compare(&mut self, usual: Option<Duration>) {
-        self.usual_wait = MAX_USUAL_WAIT.min(usual.unwrap_or_default() * USUAL_QUEUE);
+        self.usual = usual;
         self.compared_at = Some(Instant::now());
 
         let Some(sample) = self.uncounted.take() else { return };
@@ -110,28 +102,39 @@ impl LatencyState {
 }
 
 impl ReadLatency {
-    /// Adjusts the times that a client is told. Clients of all versions avoid a node whose times
-    /// are far above those of the others.
-    pub(super) fn adjust_for_client(&self, times: &mut Times) {
-        let state = self.state.locked();
-        if state.is_slow {
-            times.blocked_read = times.blocked_read.max(SUSPECT);
-        } else if state.compared_at.is_some_and(|at| at.elapsed() < USUAL_WAIT_LIFETIME) {
-            times.blocked_read = times.blocked_read.saturating_sub(state.usual_wait);
-            times.sync = times.sync.saturating_sub(state.usual_wait * REQUESTS_PER_SYNC);
+    /// Starts a new sample, unless there is a recent one.
+    pub(super) fn request_for_peer(&self) {
+        let began = self.state.locked().sample_began;
+        if began.is_none_or(|began| began.elapsed() >= SAMPLE_LIFETIME) {
+            self.sample_requested.notify_waiters();
         }
     }
 
-    /// Raises the blocked time that a member is told to the latency of a request. Also starts a new
-    /// sample, because a node whose data is cached knows nothing about its disk.
-    pub(super) fn adjust_for_member(&self, times: &mut Times) {
+    /// Adds the findings about reads to the node's other vitals.
+    pub(super) fn append_to(&self, vitals: Vitals) -> DiskVitals {
         let state = self.state.locked();
-        if state.sample_began.is_none_or(|began| began.elapsed() >= SAMPLE_LIFETIME) {
-            self.sample_requested.notify_waiters();
+        let is_recent = state.compared_at.is_some_and(|at| at.elapsed() < USUAL_LIFETIME);
+        DiskVitals {
+            vitals,
+            request_ms: state.latency().map(millis),
+            usual_request_ms: state.usual.filter(|_| is_recent).map(millis),
+            has_slow_reads: state.is_slow,
         }
+    }
+}
 
-        let latency = state.latency().map(|latency| latency.clamp(MIN_REPORTED, MAX_REPORTED));
-        times.blocked_read = times.blocked_read.max(latency.unwrap_or_default());
+impl DiskHealthMonitor {
+    /// Reports that this node turns reads away. A stall has a notice of its own.
+    pub(crate) fn slow_reads_notice(&self) -> Option<Notice> {
+        let is_slow = self.reads.state.locked().is_slow;
+        (is_slow && !self.is_sick()).then(|| {
+            let detail = format!(
+                "the disk of this node reads much more slowly than those of the other nodes, so \
+                 clients prefer other replicas: check the disk of {}",
+                self.cx.config.data.display()
+            );
+            notice("slow_reads", false, detail)
+        })
     }
 }
 
@@ -189,13 +192,30 @@ async fn usual_latency(cx: &NodeContext) -> Option<Duration> {
     // The first request makes each member measure, and the second fetches the result.
     let fetch = async {
         sleep(MEASURING_TIME).await;
-        vitals_of_others(cx, ANSWER_TIMEOUT).await
+        latencies_of_others(cx).await
     };
-    let (_, answers) = tokio::join!(biased; vitals_of_others(cx, ANSWER_TIMEOUT), fetch);
+    let (_, mut figures) = tokio::join!(biased; latencies_of_others(cx), fetch);
 
-    let figures = answers.into_iter().filter_map(|(_, vitals)| Some(vitals?.blocked_read_ms));
-    let mut figures: Vec<u32> = figures.filter(|ms| *ms > 0).collect();
     figures.cold_sort();
     let middle = figures.len().checked_sub(1)? / 2;
-    Some(Duration::from_millis(figures[middle].into()))
+    // A figure of zero was rounded down, and would make any latency an outlier.
+    Some(Duration::from_millis(figures[middle].max(1).into()))
+}
+
+/// The latencies in ms of the other members that report one in time.
+async fn latencies_of_others(cx: &NodeContext) -> Vec<u32> {
+    let map = cx.meta.map();
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    let ask = |node| async move {
+        let connection = cx.connection(node)?;
+        if connection.welcome().minor < ReadDiskVitals::MINOR {
+            return None;
+        }
+        let answer = connection.request(&ReadDiskVitals {}, Bytes::new(), deadline).await;
+        answer.ok()?.0.request_ms
+    };
+
+    let others: Vec<_> =
+        map.active_nodes().map(|node| node.id).filter(|id| *id != cx.node).collect();
+    join_all(others.into_iter().map(ask)).await.into_iter().flatten().collect()
 }
