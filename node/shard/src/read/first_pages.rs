@@ -101,7 +101,7 @@ impl ShardStore {
             lease: self.lease(),
             is_cold: false,
         };
-        while reading.left.len() > 0 && reading.bytes < reading.max_total_bytes {
+        while reading.left.len() > 0 && !reading.is_full() {
             let page_bytes = Selecting::page_bytes(request.page_bytes);
             let mut seat = self.seat(Class::Quick, page_bytes, request.answer_bytes);
             if seat.take().await.is_err()
@@ -141,21 +141,12 @@ impl FirstPagesJob {
         let shard_bytes = read_bytes.saturating_add(request.answer_bytes);
         let mut shards = ConcurrentShards::new(store, shard_bytes, self.is_cold);
 
-        while self.bytes < self.max_total_bytes && self.left.len() > 0 {
+        while !self.is_full() && self.left.len() > 0 {
             // Each shard gets a whole time slice.
             let steps = STEPS_PER_SHARD[usize::from(self.pages.iter().any(Option::is_none))];
             let read = |access: Option<Access>| request.read(access?, time_slice.timed(), steps);
-            let mut pages = shards.next(&mut self.left, read);
-            let entries = pages.iter().flatten().flat_map(|page| &page.entries);
-            self.bytes += entries.map(Bytes::len).sum::<usize>();
-            self.pages.append(&mut pages);
-
-            // The lease also covers copies of the pages. Without spare memory, keep these pages but
-            // read no further shard.
-            let leased = 3 * self.bytes.saturating_sub(UNLEASED_BYTES);
-            if !self.lease.cover(leased) {
-                self.lease.hold(leased);
-                self.max_total_bytes = 0;
+            for page in shards.next(&mut self.left, read) {
+                self.keep(page);
             }
             if time_slice.is_over_now() {
                 request.time_slices.fetch_add(1, Relaxed);
@@ -165,6 +156,28 @@ impl FirstPagesJob {
 
         self.is_cold = shards.is_cold();
         self
+    }
+
+    const fn is_full(&self) -> bool {
+        self.bytes >= self.max_total_bytes
+    }
+
+    /// Adds the page of the next shard. Cold shards are read several at once, so a page may arrive
+    /// after the limit was reached. It is dropped, and its shard is left to a read of its own.
+    fn keep(&mut self, page: Option<FirstPage>) {
+        if self.is_full() {
+            return;
+        }
+        self.bytes += page.iter().flat_map(|page| &page.entries).map(Bytes::len).sum::<usize>();
+        self.pages.push(page);
+
+        // The lease also covers copies of the pages. Without spare memory, keep this page but no
+        // further one.
+        let leased = 3 * self.bytes.saturating_sub(UNLEASED_BYTES);
+        if !self.lease.cover(leased) {
+            self.lease.hold(leased);
+            self.max_total_bytes = 0;
+        }
     }
 }
 

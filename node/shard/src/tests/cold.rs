@@ -300,6 +300,47 @@ impl Probe for ScanThreads {
 }
 
 #[tokio::test]
+async fn the_first_pages_of_cold_shards_end_with_the_one_that_reaches_their_limit() {
+    const PAGE_BYTES: usize = 1024;
+    let Some(directory) = ColdDirectory::new() else { return };
+    let shards: Vec<_> = (1..=24).map(ShardId).collect();
+    let store = open(Config::default(), directory.path());
+    let mut journal = Journal::default();
+    for shard in &shards {
+        // The first shards only show that the read is cold. The others overfill their pages.
+        let rows = if shard.0 <= 4 { 1 } else { ROWS };
+        journal.append(&store, *shard, batch(*shard, 1, &noise(0..1, 0..rows)));
+        fold(&store, *shard).unwrap();
+    }
+    store.close().await;
+
+    let threads = Arc::new(ScanThreads::default());
+    let probe = Arc::clone(&threads);
+    let store =
+        ShardStore::open_probed(Config::default(), directory.path(), Executor::Thread, probe);
+    let store = store.unwrap();
+    for shard in &shards {
+        directory.evict(*shard);
+    }
+    let request = Arc::new(FirstPages {
+        wanted: Wanted::Answers(evaluator(None)),
+        encoded_condition: Bytes::new(),
+        page_bytes: PAGE_BYTES,
+        answer_bytes: 64 << 10,
+        time_slices: 0.into(),
+    });
+    let (pages, _lease) = store.first_pages(&shards, &request).await;
+    assert!(!threads.0.lock().unwrap().is_empty(), "the shards were read in turn");
+    assert_eq!(pages.len(), shards.len());
+
+    let pages = pages.iter().flatten();
+    let sizes: Vec<usize> = pages.map(|page| page.entries.iter().map(Bytes::len).sum()).collect();
+    let before_last: usize = sizes.iter().rev().skip(1).sum();
+    assert!(before_last < shards.len() * PAGE_BYTES, "{sizes:?}");
+    store.close().await;
+}
+
+#[tokio::test]
 async fn cold_shards_are_read_together_within_the_memory_of_reads() {
     let Some(directory) = ColdDirectory::new() else { return };
     let shards: Vec<_> = (1..=20).map(ShardId).collect();
