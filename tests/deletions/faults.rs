@@ -26,7 +26,7 @@ use quorate_tests::harness::{
     limit::simulated,
     load::batch_of,
     observe::{TIME_LIMIT, create_database, export, exports, leader, wait_drained, wait_for},
-    raw::{Raw, encode},
+    raw::{Raw, encode, send},
 };
 use tokio::time::{Instant, sleep};
 
@@ -335,4 +335,33 @@ fn a_deletion_outlives_a_recovery_also_if_only_the_lost_nodes_knew_it() {
             ends_with(cluster, &client, "m,host=a v=5i 5\nm,host=b v=1i 1\n").await;
         });
     }
+}
+
+#[test]
+fn a_deletion_covers_a_version_that_only_the_other_members_have_seen() {
+    simulated(async {
+        let (mut cluster, client) = begin(9110).await;
+        let map = client.map();
+        let batch = batch_of(&[point("b", 1_i64, 1)]);
+        let receipt = client.write("db", &batch, &WriteOptions::at(Level::All)).await.unwrap();
+
+        // A writer whose clock is half a minute ahead reaches its quorum without node 1.
+        let ahead = Version(receipt.version.0 + 30_000_000_000);
+        let (request, part) = encode(&map, "db", &[point("a", 2_i64, 2)], ahead);
+        let raw = raw(&mut cluster, 3);
+        for node in [TWO, THREE] {
+            let written = send(&raw.connect(&map, node).await, &request, &part).await;
+            assert_eq!(written.copy.unwrap().error, None);
+        }
+
+        let database = map.database_named("db").unwrap().id;
+        let predicate = Predicate { measurement: Some("m".into()), ..Predicate::default() };
+        let request = DeletionRequest { nonce: 7, database, predicate, drops: false };
+        let payload = Bytes::from(postcard::to_allocvec(&request).unwrap());
+        let body = Delete { meta_index: map.index, deadline_ms: 5_000 };
+        let connection = raw.connect(&map, ONE).await;
+        connection.request(&body, payload, Instant::now() + TIME_LIMIT).await.unwrap();
+        assert_eq!(export(&client, "db", None).await.unwrap(), "");
+        cluster.finish().await;
+    });
 }

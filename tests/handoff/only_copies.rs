@@ -1,11 +1,13 @@
-//! A hint, or a row after the end of its group, stays until another place has stored its points.
+//! A hint, a surplus copy, or a row after the end of its group, stays until another place has
+//! stored its points.
 
 use std::time::Duration;
 
 use quorate_client::{Client, ClientConfig, Level, WriteOptions};
 use quorate_protocol::{
     change::{Change, Consent},
-    id::{NodeId, Version},
+    id::{NodeId, ShardId, Version},
+    map::{MoveReason, NewMove, Wish},
     message::Hints,
 };
 use quorate_tests::harness::{
@@ -220,6 +222,109 @@ fn a_row_after_the_end_of_its_group_stays_in_its_shard_until_it_is_written_again
             if lines.lines().count() == 2 && !has_strays() { Ok(()) } else { Err(lines) }
         })
         .await;
+        cluster.finish().await;
+    });
+}
+
+/// Three nodes without anti-entropy, and a shard with one point on two of them.
+async fn two_owners(seed: u64) -> (Cluster, Client) {
+    let plan = tiny_segments(3).configured(|_, config| config.compare_s = 0);
+    let mut cluster = Cluster::simulated_with(plan, seed).await;
+    let client = cluster.client().await;
+    create_database(&client, "db", 2).await;
+    let all = WriteOptions::at(Level::All);
+    write(&client, "db", &[sample(0, 0)], &all, &Ledger::new()).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    (cluster, client)
+}
+
+/// Takes a shard from an owner that is down, and leaves it with one copy.
+async fn take_away(cluster: &mut Cluster, client: &Client, shard: ShardId, from: NodeId) {
+    let credentials = cluster.node_credentials("n1");
+    let node = cluster.client_as(credentials, ClientConfig::default()).await.unwrap();
+    let epoch = || node.map().shard(shard).unwrap().shard.epoch;
+    let moves = vec![NewMove {
+        shard,
+        epoch: epoch(),
+        from: Some(from),
+        to: None,
+        reason: MoveReason::Surplus,
+        counts_at_once: false,
+    }];
+    node.admin().change_metadata(Change::BeginMoves { moves }).await.unwrap();
+
+    let shards = vec![(shard, epoch())];
+    let whole = Change::Whole { shards, agreed: cluster.ids(), confirmed: false };
+    node.admin().change_metadata(whole).await.unwrap();
+    node.close().await;
+
+    let policy = client.map().policies().next().unwrap().id;
+    client.admin().wish(Wish::Copies { policy, copies: 1 }).await.unwrap();
+}
+
+async fn wait_for_both_points(client: &Client) {
+    wait_for("both points", CONVERGENCE, async || {
+        let lines = export(client, "db", None).await.map_err(|error| error.to_string())?;
+        if lines.lines().count() == 2 { Ok(()) } else { Err(lines) }
+    })
+    .await;
+}
+
+#[test]
+fn a_hint_for_a_former_owner_stays_while_its_holder_cannot_store_it() {
+    simulated(async {
+        let (mut cluster, client) = two_owners(9108).await;
+        let map = client.map();
+        let (request, batch) = raw::encode(&map, "db", &[sample(0, 8)], Version(1));
+        let shard = request.shard;
+        let owners = &map.shard(shard).unwrap().shard.owners;
+        let [owner, former] = owners[..] else { panic!("{owners:?}") };
+        cluster.stop(former).await;
+        sleep(Duration::from_secs(10)).await;
+        let writer = Raw::new(cluster.client_env(), cluster.client_credentials("writer"));
+        raw::hint_only_copy(&writer.connect(&map, owner).await, former, request, batch).await;
+
+        cluster.disk(owner).only(JOURNAL);
+        cluster.disk(owner).set_room(Some(0));
+        take_away(&mut cluster, &client, shard, former).await;
+        sleep(Duration::from_secs(20)).await;
+        assert!(cluster.disk(owner).injected().full > 0);
+
+        cluster.disk(owner).set_room(None);
+        cluster.restart(former).await;
+        wait_for_both_points(&client).await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_surplus_copy_stays_while_it_has_a_row_after_the_end_of_its_group() {
+    simulated(async {
+        let (mut cluster, client) = two_owners(9109).await;
+        let map = client.map();
+        let (request, batch) = raw::encode(&map, "db", &[sample(0, 8)], Version(1));
+        let shard = request.shard;
+        let owners = &map.shard(shard).unwrap().shard.owners;
+        let [owner, former] = owners[..] else { panic!("{owners:?}") };
+        let holder = Raw::new(cluster.client_env(), cluster.node_credentials(&format!("n{owner}")));
+        assert_eq!(raw::deliver(&holder.connect(&map, former).await, &request, batch).await, None);
+        cluster.stop(former).await;
+        sleep(Duration::from_secs(10)).await;
+        end_group_without(&mut cluster, former).await;
+        take_away(&mut cluster, &client, shard, former).await;
+
+        // The row cannot be written again while all disks are full.
+        for node in cluster.ids() {
+            cluster.disk(node).only(JOURNAL);
+            cluster.disk(node).set_room(Some(0));
+        }
+        cluster.restart(former).await;
+        sleep(Duration::from_secs(90)).await;
+
+        for node in cluster.ids() {
+            cluster.disk(node).set_room(None);
+        }
+        wait_for_both_points(&client).await;
         cluster.finish().await;
     });
 }

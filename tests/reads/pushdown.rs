@@ -433,3 +433,30 @@ fn a_dropped_stream_ends_the_work_on_the_nodes() {
         assert!(dropped * 4 < kept, "{dropped} bytes after a drop, and {kept} without one");
     });
 }
+
+#[test]
+fn a_disputed_series_continues_where_its_shortest_piece_has_ended() {
+    in_world(9_104, async |world| {
+        // Only two rows meet the condition, and one owner lacks the earlier one.
+        let point = |host: usize, row: i64| {
+            let n: i64 = if row == 25 || row == 60 { row } else { 0 };
+            let point = Point::builder("cpu").tag("host", format!("h{host}"));
+            point.field("n", n).at(EPOCH + row).unwrap()
+        };
+        for host in 0..3 {
+            let points: Vec<Point> = (0..30).map(|row| point(host, row * 3)).collect();
+            world.write_all(&points).await;
+        }
+
+        // That owner's piece reaches furthest, because it has a third of the rows.
+        for (host, lacking) in world.owners().into_iter().enumerate() {
+            let rows = (0..90_i64).filter(|row| row % 3 != 0);
+            let points: Vec<_> = rows.map(|row| (lacking, point(host, row))).collect();
+            world.write_without(points).await;
+        }
+
+        let condition = Condition::field("n", Comparison::Greater, 0_i64);
+        let query = Query::builder("db").condition(condition).limit_per_series(1).build().unwrap();
+        check(&world.client, &world.model, &[Question { query, form: Form::Rows }]).await;
+    });
+}

@@ -209,6 +209,22 @@ fn overdue_pruning_never_stops_folds_and_needs_proof_of_overwrites() {
 }
 
 #[test]
+fn a_row_stays_if_its_newer_row_lacks_a_field_that_other_rows_of_that_block_have() {
+    let dir = scratch();
+    let store = open(config(), dir.path());
+    let mut journal = Journal::default();
+    let mut old = part(2, 0..ROWS, 0);
+    old.extend(part(2, 0..ROWS, 5));
+    write(&store, &mut journal, &old);
+
+    let mut new = part(2, 0..ROWS, 0);
+    new.extend(part(2, (0..ROWS).filter(|time| time % 4 < 2), 5));
+    write(&store, &mut journal, &new);
+    settle(&store, SHARD).unwrap();
+    assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+}
+
+#[test]
 fn a_crash_at_any_step_of_pruning_loses_nothing() {
     let config = Config { txn_bytes: 1 << 10, ..config() };
     for at in 0.. {
@@ -259,7 +275,6 @@ proptest! {
 
     /// Versions come in any order and repeat, and rows have any of the fields.
     #[test]
-    #[ignore = "slow"]
     fn pruning_changes_no_answer(
         writes in prop::collection::vec(
             (1_u64..6, prop::collection::btree_set((2_u16..4, 0_i64..4, 0_u8..2), 1..16), any::<u8>()),

@@ -58,6 +58,18 @@ async fn what_is_idle_and_applied_takes_one_header_and_goes_on_where_it_was() {
 }
 
 #[tokio::test]
+async fn a_trim_keeps_the_active_segment_while_its_last_record_is_not_folded() {
+    let disk = MemoryDisk::new();
+    let journal = open(&disk).journal;
+    append(&journal, 1).await.unwrap();
+    append(&journal, 2).await.unwrap();
+    journal.trim(Sequence(1)).await.unwrap();
+
+    let found = sequences(&open(&disk.crash(Keep::Synced)).records);
+    assert!(found.contains(&2), "{found:?}");
+}
+
+#[tokio::test]
 async fn a_crash_at_every_operation_of_a_trim_keeps_sequence_and_records() {
     for stop in 0.. {
         let memory = MemoryDisk::new();
