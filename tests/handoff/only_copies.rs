@@ -1,18 +1,21 @@
 //! A hint, a surplus copy, or a row after the end of its group, stays until another place has
 //! stored its points.
 
+mod strays;
+
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_client::{Client, ClientConfig, Level, WriteOptions};
 use quorate_protocol::{
     change::{Change, Consent},
     id::{NodeId, ShardId, Version},
     map::{MoveReason, NewMove, Wish},
-    message::Hints,
+    message::{Hints, Write},
 };
 use quorate_tests::harness::{
-    cluster::{Cluster, Plan},
-    disk::JOURNAL,
+    cluster::{Cluster, Plan, host},
+    disk::{HANDOFF, JOURNAL},
     history::Ledger,
     limit::simulated,
     load::{EPOCH, sample, write},
@@ -36,15 +39,18 @@ fn tiny_segments(nodes: u64) -> Plan {
     })
 }
 
-/// Ends the group after its first point. It answers for a node that is down, as the leader does if
-/// the group fills a disk.
-async fn end_group_without(cluster: &mut Cluster, silent: NodeId) {
+/// Ends a database's group after its first point. It answers for a node that is down, as the leader
+/// does if the group fills a disk.
+async fn end_group_without(cluster: &mut Cluster, database: &str, silent: NodeId) {
     let credentials = cluster.node_credentials("n1");
     let node = cluster.client_as(credentials, ClientConfig::default()).await.unwrap();
-    let group = || node.map().policies().next().unwrap().group_at(EPOCH).cloned();
+    let group = || {
+        let map = node.map();
+        map.database_named(database).unwrap().policy_named(None).unwrap().group_at(EPOCH).cloned()
+    };
     let at = EPOCH + 1;
     let truncate =
-        Change::TruncateGroups { database: "db".to_owned(), name: "default".to_owned(), at };
+        Change::TruncateGroups { database: database.to_owned(), name: "default".to_owned(), at };
     node.admin().change_metadata(truncate).await.unwrap();
 
     let closing = group().unwrap();
@@ -158,6 +164,135 @@ fn a_hint_is_not_handed_to_an_owner_that_can_neither_queue_nor_store_it() {
 }
 
 #[test]
+fn a_hint_is_not_handed_to_an_owner_that_can_store_its_point_but_no_mark() {
+    simulated(async {
+        let (mut cluster, client) = only_copy_on_holder(Plan::of(3), 137).await;
+        cluster.stop(OWNER).await;
+        cluster.disk(OWNER).only(HANDOFF);
+        cluster.restart(OWNER).await;
+        sleep(Duration::from_secs(10)).await;
+        cluster.disk(OWNER).set_room(Some(0));
+        let handed = client.admin().transfer_hints(HOLDER, Duration::from_secs(2)).await.unwrap();
+        assert!(cluster.disk(OWNER).injected().full > 0);
+        assert_eq!((handed.moved, pending_on_holder(&client).await), (0, 1));
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_hint_is_not_handed_to_a_node_whose_queue_fails() {
+    simulated(async {
+        let (cluster, client) = only_copy_on_holder(Plan::of(3), 138).await;
+        cluster.disk(OWNER).only(HANDOFF);
+        cluster.disk(OWNER).stop_after(0);
+        let handed = client.admin().transfer_hints(HOLDER, Duration::from_secs(2)).await.unwrap();
+        assert!(cluster.disk(OWNER).injected().stopped > 0);
+        assert_eq!((handed.moved, pending_on_holder(&client).await), (0, 1));
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_hint_is_not_handed_to_a_node_that_does_not_answer() {
+    simulated(async {
+        let (cluster, client) = only_copy_on_holder(Plan::of(3), 139).await;
+        cluster.net().partition(host(HOLDER), host(OWNER));
+        let handed = client.admin().transfer_hints(HOLDER, Duration::from_secs(2)).await.unwrap();
+        cluster.net().heal_all();
+        assert_eq!((handed.moved, pending_on_holder(&client).await), (0, 1));
+        cluster.finish().await;
+    });
+}
+
+/// Five nodes whose hints last half a minute. One owner of a shard has a point, and a node that is
+/// no owner has its hint for the other owner, which is down. Returns the storing owner and the
+/// holder, with the write.
+async fn hint_beside_one_copy(seed: u64) -> (Cluster, Client, [NodeId; 2], (Write, Bytes)) {
+    let plan = Plan::of(5).configured(|_, config| {
+        config.handoff.max_age_seconds = 30;
+        config.expiry_s = 10;
+    });
+    let mut cluster = Cluster::simulated_with(plan, seed).await;
+    let client = cluster.client().await;
+    create_database(&client, "db", 2).await;
+    let all = WriteOptions::at(Level::All);
+    write(&client, "db", &[sample(0, 0)], &all, &Ledger::new()).await.unwrap();
+
+    let map = client.map();
+    let (request, batch) = raw::encode(&map, "db", &[sample(0, 8)], Version(1));
+    let owners = &map.shard(request.shard).unwrap().shard.owners;
+    let [storing, away] = owners[..] else { panic!("{owners:?}") };
+    let holder = cluster.ids().into_iter().find(|node| !owners.contains(node)).unwrap();
+    cluster.stop(away).await;
+
+    let writer = Raw::new(cluster.client_env(), cluster.client_credentials("writer"));
+    let stored = raw::send(&writer.connect(&map, storing).await, &request, &batch).await;
+    assert_eq!(stored.copy.unwrap().error, None);
+    let hint = Write { store: false, hint_for: vec![away], ..request.clone() };
+    let hinted = raw::send(&writer.connect(&map, holder).await, &hint, &batch).await;
+    assert_eq!(hinted.hints[0].answer.error, None);
+    (cluster, client, [storing, holder], (request, batch))
+}
+
+async fn assert_hint_outlives_its_age(client: &Client, holder: NodeId) {
+    sleep(Duration::from_secs(50)).await;
+    let all = total(&queues(client, &[holder]).await.unwrap());
+    assert_eq!((all.pending, all.expired), (1, 0), "{all:?}");
+    assert!(all.accepted > 1, "the hint has not reached its age: {all:?}");
+}
+
+#[test]
+fn a_hint_outlives_its_age_while_the_other_copy_is_down() {
+    simulated(async {
+        let (mut cluster, client, [storing, holder], _) = hint_beside_one_copy(140).await;
+        cluster.stop(storing).await;
+        assert_hint_outlives_its_age(&client, holder).await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_hint_outlives_its_age_while_the_disk_of_the_other_copy_fails() {
+    simulated(async {
+        let (mut cluster, client, [storing, holder], (request, batch)) =
+            hint_beside_one_copy(141).await;
+        cluster.disk(storing).only(JOURNAL);
+        cluster.disk(storing).fail_sync(1);
+        let writer = Raw::new(cluster.client_env(), cluster.client_credentials("writer"));
+        let connection = writer.connect(&client.map(), storing).await;
+        assert!(raw::send(&connection, &request, &batch).await.copy.unwrap().error.is_some());
+
+        assert_hint_outlives_its_age(&client, holder).await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_quarantined_hint_keeps_its_time_in_the_group() {
+    simulated(async {
+        let plan = Plan::of(3).configured(|_, config| {
+            config.handoff.max_age_seconds = 5;
+            config.expiry_s = 1;
+        });
+        let (mut cluster, client) = only_copy_on_holder(plan, 142).await;
+        wait_until("the quarantine", async || pending_on_holder(&client).await == 0).await;
+
+        // Only the quarantine can tell the restarted holder of the hint's time.
+        cluster.stop(HOLDER).await;
+        cluster.restart(HOLDER).await;
+        cluster.restart(TARGET).await;
+        sleep(Duration::from_secs(15)).await;
+        let database = "db".to_owned();
+        let name = "default".to_owned();
+        client.change(Change::TruncateGroups { database, name, at: EPOCH + 1 }).await.unwrap();
+        let group = || client.map().policies().next().unwrap().group_at(EPOCH).cloned().unwrap();
+        wait_until("the group's new end", async || group().closing().is_none()).await;
+        assert_eq!(group().end, sample(1, 1).time() + 1);
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn a_hint_for_a_removed_node_stays_until_it_is_queued_for_the_other_owner() {
     simulated(async {
         let (mut cluster, client) = only_copy_on_holder(Plan::of(3), 134).await;
@@ -183,7 +318,7 @@ fn a_hint_after_the_end_of_its_group_goes_to_quarantine_if_it_cannot_be_written_
         cluster.stop(HOLDER).await;
         cluster.restart(TARGET).await;
         sleep(Duration::from_secs(15)).await;
-        end_group_without(&mut cluster, HOLDER).await;
+        end_group_without(&mut cluster, "db", HOLDER).await;
 
         fill_journals(&cluster, [OWNER, TARGET]);
         cluster.restart(HOLDER).await;
@@ -206,7 +341,7 @@ fn a_row_after_the_end_of_its_group_stays_in_its_shard_until_it_is_written_again
         sleep(Duration::from_secs(15)).await;
         assert_eq!(pending_on_holder(&client).await, 0);
         cluster.stop(TARGET).await;
-        end_group_without(&mut cluster, TARGET).await;
+        end_group_without(&mut cluster, "db", TARGET).await;
 
         fill_journals(&cluster, [OWNER, HOLDER]);
         cluster.restart(TARGET).await;
@@ -258,7 +393,7 @@ async fn take_away(cluster: &mut Cluster, client: &Client, shard: ShardId, from:
     node.admin().change_metadata(whole).await.unwrap();
     node.close().await;
 
-    let policy = client.map().policies().next().unwrap().id;
+    let policy = client.map().shard(shard).unwrap().policy.id;
     client.admin().wish(Wish::Copies { policy, copies: 1 }).await.unwrap();
 }
 
@@ -292,38 +427,6 @@ fn a_hint_for_a_former_owner_stays_while_its_holder_cannot_store_it() {
 
         cluster.disk(owner).set_room(None);
         cluster.restart(former).await;
-        wait_for_both_points(&client).await;
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn a_surplus_copy_stays_while_it_has_a_row_after_the_end_of_its_group() {
-    simulated(async {
-        let (mut cluster, client) = two_owners(9109).await;
-        let map = client.map();
-        let (request, batch) = raw::encode(&map, "db", &[sample(0, 8)], Version(1));
-        let shard = request.shard;
-        let owners = &map.shard(shard).unwrap().shard.owners;
-        let [owner, former] = owners[..] else { panic!("{owners:?}") };
-        let holder = Raw::new(cluster.client_env(), cluster.node_credentials(&format!("n{owner}")));
-        assert_eq!(raw::deliver(&holder.connect(&map, former).await, &request, batch).await, None);
-        cluster.stop(former).await;
-        sleep(Duration::from_secs(10)).await;
-        end_group_without(&mut cluster, former).await;
-        take_away(&mut cluster, &client, shard, former).await;
-
-        // The row cannot be written again while all disks are full.
-        for node in cluster.ids() {
-            cluster.disk(node).only(JOURNAL);
-            cluster.disk(node).set_room(Some(0));
-        }
-        cluster.restart(former).await;
-        sleep(Duration::from_secs(90)).await;
-
-        for node in cluster.ids() {
-            cluster.disk(node).set_room(None);
-        }
         wait_for_both_points(&client).await;
         cluster.finish().await;
     });

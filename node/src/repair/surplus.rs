@@ -111,8 +111,7 @@ async fn catch_up(cx: &NodeContext) -> bool {
 }
 
 /// Whether the copy may be offered to the owners: all of them are up, and none is being refilled or
-/// restored. The copy must have no rows after the end of its group, because an offer would leave
-/// them out.
+/// restored.
 fn may_offer(repairs: &RepairService, shard: ShardId) -> bool {
     let snapshot = repairs.cx.routing.current();
     let is_ready = |owner| repairs.cx.is_up(owner) && !snapshot.map.is_lacking(shard, owner);
@@ -120,7 +119,6 @@ fn may_offer(repairs: &RepairService, shard: ShardId) -> bool {
         && !repairs.membership.freshness.is_old()
         && snapshot.shard(shard).is_some_and(|place| {
             place.owners.iter().copied().all(is_ready)
-                && !repairs.shards.has_strays(shard, place.end)
                 && !is_restoring(&snapshot.map, place.database)
         })
 }
@@ -131,6 +129,12 @@ async fn hand_over_and_delete(repairs: &Arc<RepairService>, shard: ShardId) -> R
     let snapshot = repairs.cx.routing.current();
     let last = repairs.shards.last_record(shard);
     let Some(place) = snapshot.shard(shard) else { return Ok(()) };
+
+    // The push leaves out rows after the end of the group, so those must be moved first.
+    let end = place.end;
+    if repairs.shards.find_strays(shard, end).await.map_err(|error| error.to_string())? {
+        return Err("it has points after the end of its shard group".to_owned());
+    }
 
     let read = repairs.verify_copies(shard, &place.owners).await;
     if let Err(why @ CopyNotIntact::Damaged(_)) = &read {
@@ -148,7 +152,11 @@ async fn hand_over_and_delete(repairs: &Arc<RepairService>, shard: ShardId) -> R
     }
 
     let cx = Arc::clone(&repairs.cx);
-    let forgotten = repairs.shards.forget(shard, last, move || is_surplus(&cx, shard)).await;
+    let is_unwanted = move || {
+        let has_same_end = cx.routing.current().shard(shard).is_some_and(|now| now.end == end);
+        has_same_end && is_surplus(&cx, shard)
+    };
+    let forgotten = repairs.shards.forget(shard, last, is_unwanted).await;
     if forgotten.map_err(|error| error.to_string())? {
         tracing::info!(%shard, "deleted the local copy of a shard that has moved");
     }
