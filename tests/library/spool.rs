@@ -11,7 +11,7 @@ use std::{
 
 use quorate_client::{Client, Point, Pushed, Spool, SpoolError, WriteOptions, Writer};
 use quorate_node::{
-    disk::{Keep, MemoryDisk},
+    disk::{FaultDisk, Keep, MemoryDisk},
     executor::Executor,
 };
 use quorate_protocol::{code::Code, id::NodeId};
@@ -222,6 +222,39 @@ fn what_is_refused_for_good_is_kept_aside_and_holds_up_nothing() {
         // A push of such a point now fails at once.
         let refused = writer.write(&fresh(99)).await.unwrap_err();
         assert_eq!((refused.code, refused.retryable()), (Code::TypeConflict, false));
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_refused_point_stays_in_the_spool_until_its_file_is_durable() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 906).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        write(&client, "db", &[sample(0, 0)], &WriteOptions::default(), &Ledger::new())
+            .await
+            .unwrap();
+        let memory = MemoryDisk::new();
+        let disk = FaultDisk::new(Arc::new(memory.clone()));
+        disk.only("refused");
+        disk.stop_after(0);
+        let failing = Spool::at(DIRECTORY).files(Arc::new(disk.clone()), Executor::Inline);
+        let writer = client.spooled_writer("db", failing).unwrap();
+        let text = Point::builder("cpu").field("count", "a text").at(EPOCH).unwrap();
+        assert_eq!(writer.write(&text).await.unwrap_err().code, Code::TypeConflict);
+        sleep(Duration::from_secs(5)).await;
+        assert!(disk.injected().stopped > 0);
+        writer.close().await;
+
+        let memory = memory.crash(Keep::All);
+        let writer = client.spooled_writer("db", spool(&memory)).unwrap();
+        wait_sent(&writer).await;
+        let memory = memory.crash(Keep::Synced);
+        let mut files = memory.paths().into_iter();
+        let file = files.find(|path| path.extension().is_some_and(|ending| ending == "lp"));
+        let kept = String::from_utf8(memory.content(&file.unwrap()).unwrap()).unwrap();
+        assert!(kept.contains("count=\"a text\""), "{kept}");
         cluster.finish().await;
     });
 }

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use quorate_client::{Client, WriteOptions};
 use quorate_node::start::StartError;
 use quorate_protocol::{
@@ -15,7 +16,7 @@ use quorate_protocol::{
     consistency::Level,
     id::{NodeId, Version},
     map::NodeState,
-    message::{HintAction, HintsDo, QueueStatus, RaftRole, Write},
+    message::{HintAction, HintsDo, Mark, QueueStatus, RaftRole, Write},
 };
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, host},
@@ -111,6 +112,34 @@ fn hints_for_a_node_that_is_removed_go_to_the_owners_that_stay() {
         cluster.stop(FOUR).await;
         let again = cluster.try_restart(FOUR).await;
         assert!(matches!(again, Err(StartError::Left { .. })), "{again:?}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_node_that_leaves_hands_on_its_marks_for_an_owner_that_is_down() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(4, 526).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 4).await;
+        let all = WriteOptions::at(Level::All);
+        write(&client, "db", &[sample(0, 0)], &all, &Ledger::new()).await.unwrap();
+        cluster.stop(THREE).await;
+        cluster.wait_up(&client, &[ONE, TWO, FOUR]).await;
+
+        let map = client.map();
+        let shard = map.shards().next().unwrap().shard.id;
+        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
+        let mark = Mark { shard, owner: THREE, from: EPOCH, to: EPOCH };
+        let connection = raw.connect(&map, FOUR).await;
+        let marked = connection.request(&mark, Bytes::new(), Instant::now() + TIME_LIMIT).await;
+        assert_eq!(marked.unwrap().0.answer.error, None);
+
+        client.change(Change::LeaveNode { node: FOUR }).await.unwrap();
+        cluster.retire(FOUR).await;
+        let mut marks = client.marks(ONE, TIME_LIMIT).await.unwrap();
+        marks.extend(client.marks(TWO, TIME_LIMIT).await.unwrap());
+        assert!(marks.iter().any(|mark| (mark.shard, mark.owner) == (shard, THREE)), "{marks:?}");
         cluster.finish().await;
     });
 }

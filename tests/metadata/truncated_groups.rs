@@ -23,9 +23,10 @@ use quorate_protocol::{
 };
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, host},
+    disk::JOURNAL,
     history::Ledger,
     limit::{real, simulated},
-    load::write,
+    load::{EPOCH, write},
     observe::{
         TIME_LIMIT, create_database, export, exports, leader, wait_drained, wait_for, wait_healthy,
     },
@@ -295,6 +296,44 @@ fn a_restarted_node_answers_for_what_it_had_and_new_nodes_own_what_comes_next() 
         assert!(next.shards.iter().any(|shard| shard.owners == [fourth]), "{next:?}");
         let read = export(&client, "db", None).await.unwrap();
         assert_eq!(read.lines().count(), 4, "{read}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_group_keeps_its_end_while_one_of_its_shards_cannot_be_read() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 537).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let node = write_one(&client, 0, EPOCH + 100, Level::All).await.owner;
+        cluster.node(node).fold().await;
+        let whole = policy(&client.map()).groups[0].clone();
+
+        cluster.stop(node).await;
+        let file = cluster.data(node).join(format!("shards/{}/data.mdb", whole.shards[0].id));
+        std::fs::write(file, vec![0xa5; 64 << 10]).unwrap();
+        cluster.restart(node).await;
+        cluster.wait_up(&client, &[node]).await;
+        assert_eq!(truncated(&client, EPOCH).await[0].end, whole.end);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_write_whose_sync_has_failed_keeps_its_time_in_the_group() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 538).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let node = write_one(&client, 0, EPOCH, Level::All).await.owner;
+
+        // The next start may find the record, although no shard has it now.
+        cluster.disk(node).only(JOURNAL);
+        cluster.disk(node).fail_sync(1);
+        let options = WriteOptions { timeout: Duration::from_secs(1), ..WriteOptions::default() };
+        write(&client, "db", &[point(0, EPOCH + 100)], &options, &Ledger::new()).await.unwrap_err();
+        assert_eq!(truncated(&client, EPOCH + 1).await[0].end, EPOCH + 101);
         cluster.finish().await;
     });
 }

@@ -243,3 +243,20 @@ fn a_surplus_copy_counts_again_if_the_only_owner_is_damaged() {
         scene.ends_with(1).await;
     });
 }
+
+#[test]
+fn the_only_copy_keeps_its_damaged_block_and_accepts_no_loss() {
+    simulated(async {
+        let scene = Scene::begin(1, EPOCH, 4807).await;
+        let Scene { client, shard, .. } = &scene;
+        scene.rot(NodeId(1));
+        export(client, "db", None).await.unwrap_err();
+
+        sleep(Duration::from_secs(15)).await;
+        assert_ne!(client.shard_verify(*shard, NodeId(1), TIME_LIMIT).await.unwrap().found, 0);
+        let range = RepairRange { mode: RepairMode::Accept, ..RepairRange::default() };
+        let refusal = client.repair(*shard, NodeId(1), range, |_| {}).await.unwrap_err();
+        assert!(refusal.to_string().contains("has damaged files"), "{refusal}");
+        scene.cluster.finish().await;
+    });
+}

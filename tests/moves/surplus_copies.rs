@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, ClientConfig, WriteOptions};
+use quorate_client::{Client, ClientConfig, Point, WriteOptions};
 use quorate_protocol::{
     change::Change,
     consistency::Level,
@@ -14,44 +14,54 @@ use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     history::Ledger,
     limit::simulated,
-    load::{sample, write},
+    load::{large, sample, write},
     moves::settled,
     observe::{CONVERGENCE, create_database, export, wait_for},
     raw::{self, Raw},
 };
 use tokio::time::sleep;
 
-/// A shard with one owner, and a former owner that has one more point.
+/// A shard with one owner, and a former owner that has more points.
 struct Scene {
     cluster: Cluster,
     client: Client,
     owner: NodeId,
+    points: usize,
 }
 
 impl Scene {
     /// The version of the additional point is `ahead` of the clocks.
     async fn begin(seed: u64, ahead: Duration) -> Self {
+        Self::with(seed, ahead, &[sample(0, 0)], &[sample(0, 8)]).await
+    }
+
+    /// Both nodes have the `common` points. All points must be of one series.
+    async fn with(seed: u64, ahead: Duration, common: &[Point], additional: &[Point]) -> Self {
         // Anti-entropy would copy the point before the move.
         let plan = Plan::of(3).configured(|_, config| config.compare_s = 0);
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
         create_database(&client, "db", 2).await;
         let all = WriteOptions::at(Level::All);
-        let receipt = write(&client, "db", &[sample(0, 0)], &all, &Ledger::new()).await.unwrap();
+        let receipt = write(&client, "db", common, &all, &Ledger::new()).await.unwrap();
         sleep(Duration::from_secs(5)).await;
 
-        // A hint is stored whatever its version is. Its point is of the same series and shard.
+        // A hint is stored whatever its version is.
         let map = client.map();
         let version = Version(receipt.version.0 + u64::try_from(ahead.as_nanos()).unwrap());
-        let (request, batch) = raw::encode(&map, "db", &[sample(0, 8)], version);
-        let owners = &map.shard(request.shard).unwrap().shard.owners;
+        let shard = raw::encode(&map, "db", &common[..1], version).0.shard;
+        let owners = &map.shard(shard).unwrap().shard.owners;
         let [owner, former] = owners[..] else { panic!("{owners:?}") };
         let holder = Raw::new(cluster.client_env(), cluster.node_credentials(&format!("n{owner}")));
-        assert_eq!(raw::deliver(&holder.connect(&map, former).await, &request, batch).await, None);
+        let connection = holder.connect(&map, former).await;
+        for point in additional.chunks(1) {
+            let (request, batch) = raw::encode(&map, "db", point, version);
+            assert_eq!(raw::deliver(&connection, &request, batch).await, None);
+        }
 
         cluster.stop(former).await;
-        let mut scene = Self { cluster, client, owner };
-        scene.take_away(request.shard, former).await;
+        let mut scene = Self { cluster, client, owner, points: common.len() + additional.len() };
+        scene.take_away(shard, former).await;
         scene.cluster.restart(former).await;
         scene
     }
@@ -80,11 +90,11 @@ impl Scene {
         export(&self.client, "db", Some(self.owner)).await.unwrap().lines().count()
     }
 
-    /// Waits until the surplus copy is deleted. The owner must then have both points.
+    /// Waits until the surplus copy is deleted. The owner must then have all points.
     async fn finish(self) {
         let data = |node: &Node| self.cluster.data(node.id).to_owned();
         wait_for("the point", CONVERGENCE, async || match self.points_of_owner().await {
-            2 => Ok(()),
+            points if points == self.points => Ok(()),
             points => Err(format!("the owner has {points}")),
         })
         .await;
@@ -108,5 +118,23 @@ fn a_surplus_copy_stays_while_the_owner_refuses_its_point() {
         sleep(Duration::from_secs(15)).await;
         assert_eq!(scene.points_of_owner().await, 1);
         scene.finish().await;
+    });
+}
+
+#[test]
+fn a_surplus_copy_hands_over_more_than_fits_into_a_frame() {
+    simulated(async {
+        let additional: Vec<_> = (1..=24).map(|n| large(n, 200_000)).collect();
+        Scene::with(4813, Duration::ZERO, &[large(0, 1)], &additional).await.finish().await;
+    });
+}
+
+#[test]
+fn a_surplus_copy_hands_over_one_point_among_many_that_the_owner_has() {
+    simulated(async {
+        // The last point is so far away that all others fall into one cell of the comparison.
+        let times = (0..1_500).map(|n| 2 * n).chain([1_000_000_000]);
+        let common: Vec<_> = times.map(|n| large(n, 1)).collect();
+        Scene::with(4814, Duration::ZERO, &common, &[large(777, 1)]).await.finish().await;
     });
 }

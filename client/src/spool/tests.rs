@@ -184,6 +184,21 @@ async fn a_damaged_record_costs_itself_and_its_file_is_kept() {
 }
 
 #[tokio::test]
+async fn a_file_with_a_damaged_header_is_kept() {
+    let memory = MemoryDisk::new();
+    let (store, _) = open(memory.clone()).unwrap();
+    store.keep(entry(1), 0, None).await.unwrap();
+    drop(store);
+    let first = Path::new(DIRECTORY).join(&files(&memory)[0]);
+    let mut bytes = memory.content(&first).unwrap();
+    bytes[..128].fill(0xa5);
+    memory.replace(&first, bytes);
+
+    open(memory.clone()).unwrap();
+    assert_eq!(files(&memory), ["damaged-00000000000000000001"]);
+}
+
+#[tokio::test]
 async fn a_flipped_bit_in_the_last_record_is_damage_after_a_kill() {
     let memory = MemoryDisk::new();
     let (store, _) = open(memory.clone()).unwrap();

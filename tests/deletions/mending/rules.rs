@@ -146,6 +146,24 @@ fn a_change_of_the_source_stops_its_deletion() {
 }
 
 #[test]
+fn an_old_value_stays_if_its_new_place_was_taken_meanwhile() {
+    on_one_node(async |scene, none| {
+        scene.put("m v=1 1\nm v=2 2").await;
+        let roots = scene.roots();
+        let mend = Mend::open(&scene.client, to_n(), &roots, none, &|_, _, _| {});
+        let mut mend = mend.await.unwrap();
+        let preview = mend.survey().await.unwrap();
+        scene.put("n v=7 2").await;
+        mend.begin(&preview).await.unwrap();
+        stops(mend.apply().await, "has changed");
+        drop(mend);
+
+        scene.mend(&to_n(), Choices { keep_changed: true, ..none }).await.unwrap();
+        assert_eq!(scene.lines("a").await, "m v=2 2\nn v=1 1\nn v=7 2\n");
+    });
+}
+
+#[test]
 fn no_value_is_scaled_twice_by_a_similar_or_repeated_command() {
     on_one_node(async |scene, none| {
         scene.put("m v=1 1\nm v=1 2").await;

@@ -10,6 +10,7 @@ use std::{
 use super::support::*;
 use crate::{
     Config, EnvError, ScanError, ScanFilter, ShardStore,
+    format::run::BlockKey,
     lmdb::{EnvLimits, Environment},
 };
 
@@ -237,4 +238,17 @@ fn a_shard_whose_files_are_damaged_costs_no_other_shard_anything() {
         fold(&store, other).unwrap();
         assert_content(&scan(&store, other), &journal.content(other));
     }
+}
+
+#[test]
+fn an_intact_block_under_a_flipped_key_is_not_removed() {
+    let dir = scratch();
+    let store = open(Config::default(), dir.path());
+    Journal::default().append(&store, SHARD, batch(SHARD, 1, &[cell(2, 2, 0, 1)]));
+    fold(&store, SHARD).unwrap();
+
+    let key = BlockKey { run: 1, series: 1, start: 2 };
+    super::integrity::replace(dir.path(), &key.encode(), 11, 3);
+    now(store.excise(SHARD)).unwrap_err();
+    assert_eq!(store.damaged(), [SHARD]);
 }

@@ -1,6 +1,6 @@
 //! A forgotten shard leaves nothing behind, ends no read short, and can come back.
 
-use quorate_protocol::id::Sequence;
+use quorate_protocol::id::{Sequence, ShardId};
 
 use super::{
     rules::{Map, Rule, purge},
@@ -60,4 +60,24 @@ fn a_shard_that_has_come_back_stays_listed_when_a_purge_empties_its_file() {
     assert!(purge(&store, SHARD).unwrap());
     assert_eq!(store.series(SHARD), 0);
     assert_eq!(store.shards(), [SHARD], "nothing would delete the file after the next move");
+}
+
+#[test]
+fn a_forgotten_shard_takes_no_damaged_files_of_another_shard_along() {
+    let dir = scratch();
+    let mut journal = Journal::default();
+    let other = ShardId(8);
+    let store = open(tiny(), dir.path());
+    write(&store, &mut journal, 0);
+    journal.append(&store, other, batch(other, 1, &[cell(2, 0, 0, 0)]));
+    for shard in [SHARD, other] {
+        fold(&store, shard).unwrap();
+    }
+    drop(store);
+    std::fs::write(dir.path().join("8/data.mdb"), vec![0xa5; 64 << 10]).unwrap();
+
+    let store = open(tiny(), dir.path());
+    let aside = now(store.reset_damaged(other)).unwrap();
+    assert!(now(store.forget(SHARD, store.last_record(SHARD), || true)).unwrap());
+    assert!(aside.join("data.mdb").exists());
 }

@@ -219,6 +219,33 @@ pub(super) fn mixed_cells() -> Vec<Cell> {
 }
 
 #[test]
+fn a_conversion_keeps_the_old_file_if_the_new_one_reads_back_wrong() {
+    let dir = scratch();
+    let mut journal = Journal::default();
+    let store = open_as(1, Config::default(), dir.path());
+    let noise = |time: i64| cell(2, time, 0, xxh3_64(&time.to_le_bytes()).cast_signed());
+    let cells: Vec<Cell> = (0..2_000).map(noise).collect();
+    journal.append(&store, SHARD, batch(SHARD, 1, &cells));
+    now(store.densify(SHARD)).unwrap();
+    drop(store);
+
+    // Only the pages of a large block are used in their middle.
+    let draft = dir.path().join("7/dense.new/data.mdb");
+    let (store, visitor) = Visitor::open(Config::default(), dir.path(), move |_, step| {
+        let Ok(bytes) = std::fs::read(&draft) else { return };
+        let is_noise = |at: &usize| !bytes[*at..*at + 16].contains(&0);
+        let place = (2 * 4096 + 2048..bytes.len()).step_by(4096).find(is_noise);
+        if let Some(at) = place.filter(|_| step == crate::fault::Step::Committed) {
+            let file = std::fs::File::options().write(true).open(&draft).unwrap();
+            std::os::unix::fs::FileExt::write_all_at(&file, &[0xa5; 16], at as u64).unwrap();
+        }
+    });
+    now(store.convert(SHARD)).unwrap_err();
+    visitor.detach();
+    assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+}
+
+#[test]
 fn a_crash_at_any_step_of_a_conversion_leaves_a_whole_shard() {
     let config = Config { txn_bytes: 1 << 10, ..Config::default() };
     for at in 0.. {

@@ -209,6 +209,42 @@ fn overdue_pruning_never_stops_folds_and_needs_proof_of_overwrites() {
 }
 
 #[test]
+fn a_row_stays_if_another_row_has_its_version_and_a_value_that_loses() {
+    for winner in [0, 1] {
+        let dir = scratch();
+        let store = open(config(), dir.path());
+        let mut journal = Journal::default();
+        for run in [0, 1] {
+            let mut cells = part(2, 0..ROWS, 0);
+            if run == winner {
+                for cell in &mut cells {
+                    cell.value |= 1 << 20;
+                }
+            }
+            journal.append(&store, SHARD, batch(SHARD, 1, &cells));
+            fold(&store, SHARD).unwrap();
+        }
+        settle(&store, SHARD).unwrap();
+        assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+    }
+}
+
+#[test]
+fn pruning_does_not_drop_a_block_that_a_flipped_key_hides() {
+    let dir = scratch();
+    let store = open(config(), dir.path());
+    let mut journal = Journal::default();
+    write(&store, &mut journal, &part(2, 0..ROWS, 0));
+    write(&store, &mut journal, &part(2, 0..ROWS / 2, 0));
+
+    // The last block of the first run now seems to belong to the second one.
+    let keys = super::integrity::entries(&store, "runs");
+    let is_of_first = |key: &&Vec<u8>| key.starts_with(&1_u32.to_be_bytes());
+    super::integrity::replace(dir.path(), keys.iter().rfind(is_of_first).unwrap(), 3, 2);
+    assert!(settle(&store, SHARD).unwrap_err().is_damage());
+}
+
+#[test]
 fn a_row_stays_if_its_newer_row_lacks_a_field_that_other_rows_of_that_block_have() {
     let dir = scratch();
     let store = open(config(), dir.path());

@@ -458,3 +458,16 @@ fn a_purge_finds_a_measurement_whose_name_is_escaped_in_its_keys() {
     assert!(purge(&store, SHARD).unwrap());
     assert_content(&scan(&store, SHARD), &without(journal.content(SHARD), &rule));
 }
+
+#[test]
+fn a_shard_is_not_emptied_because_a_flipped_key_looks_deleted() {
+    let dir = scratch();
+    let map = Map::default();
+    let store = map.serve(open(Config::default(), dir.path()));
+    Journal::default().append(&store, SHARD, batch(SHARD, 1, &[cell(12, 1, 0, 1)]));
+    fold(&store, SHARD).unwrap();
+
+    super::integrity::replace(dir.path(), b"cpu,host=12", 9, b'2');
+    map.delete(&Rule { series: vec![22], ..Rule::up_to(2) });
+    assert!(purge(&store, SHARD).unwrap_err().is_damage());
+}

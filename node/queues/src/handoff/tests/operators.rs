@@ -9,6 +9,7 @@ use quorate_protocol::{
 };
 
 use super::*;
+use crate::segment::{RecordMeta, Writer, header::Parsed};
 
 const NOW: u64 = 1_000_000 * SECOND;
 const REFUSED: Terminal = Terminal::Quarantined(QuarantineReason::Refused(31));
@@ -150,6 +151,21 @@ async fn what_is_dropped_is_so_durably_and_what_any_rests_on_stays() {
     assert_eq!(take_all(&handoff).await, [61, 62]);
     assert_eq!(stats(&handoff).quarantined, 0);
     assert_eq!(handoff.discard(NodeId(9), ALL).await.unwrap(), Taken::default());
+}
+
+#[tokio::test]
+async fn a_drop_leaves_a_damaged_hint_for_the_quarantine() {
+    let disk = MemoryDisk::new();
+    let handoff = open(&disk);
+    fill(&handoff, 1..=10).await;
+    disk.open(&segment(1), Open::Existing).unwrap().write_at(128 + 60, &[0xff]).unwrap();
+
+    assert_eq!(
+        handoff.discard(TARGET, FORCE).await.unwrap(),
+        Taken { done: 9, any: 0, damaged: 1 }
+    );
+    assert_eq!(take_all(&handoff).await, [0_u64; 0]);
+    assert_eq!(stats(&handoff).quarantined, 1);
 }
 
 #[tokio::test]
@@ -351,6 +367,51 @@ async fn quarantined_hints_are_dropped_as_chosen_and_the_books_stay() {
     assert_eq!(left(&disk).await, [16]);
 }
 
+#[tokio::test]
+async fn damaged_bytes_in_the_quarantine_outlive_a_retry_and_the_drop_of_one_shard() {
+    const REMAINS: &[u8] = b"the remains of a hint";
+    for retries in [true, false] {
+        let disk = MemoryDisk::new();
+        quarantine(&disk).await;
+        let file = disk.open(&aside().join(name::of(1)), Open::Existing).unwrap();
+        file.write_at(128 + 70, REMAINS).unwrap();
+
+        let handoff = open(&disk);
+        let one = Choice { shard: Some(ShardId(3)), force_any: false };
+        let taken = if retries {
+            handoff.retry(TARGET, ALL, NOW).await
+        } else {
+            handoff.discard_quarantined(TARGET, one).await
+        };
+        assert!(taken.unwrap().done > 0);
+        let bytes = disk.content(&aside().join(name::of(1))).unwrap();
+        assert!(bytes.windows(REMAINS.len()).any(|found| found == REMAINS), "retries: {retries}");
+    }
+}
+
+#[tokio::test]
+async fn a_quarantine_file_with_a_record_of_a_later_version_is_left_alone() {
+    let disk = MemoryDisk::new();
+    quarantine(&disk).await;
+    let first = disk.open(&aside().join(name::of(1)), Open::Read).unwrap();
+    let Parsed::Header(header) = Header::read(&*first).unwrap() else { panic!("no header") };
+    let path = aside().join(name::of(99));
+    let mut writer = Writer::create(&disk, &path, Header { number: 99, ..header }).unwrap();
+    let unknown_reason = 0x00ff_0000;
+    for (sequence, reason) in [(1_u64, REFUSED.code()), (2, unknown_reason)] {
+        let head = [sequence, reason.into()].map(u64::to_le_bytes).concat();
+        let payload = [&head[..], &part(1)[..]].concat();
+        writer.push(&RecordMeta { sequence, shard: 1, stamp: 0, flags: 0 }, &payload);
+    }
+    writer.flush().unwrap();
+    writer.prove();
+
+    let handoff = open(&disk);
+    let before = disk.content(&path).unwrap();
+    handoff.discard_quarantined(TARGET, FORCE).await.unwrap();
+    assert_eq!(disk.content(&path), Some(before));
+}
+
 /// A queue with something of everything.
 async fn everything(disk: &MemoryDisk) {
     let handoff = open(disk);
@@ -405,7 +466,7 @@ async fn a_flipped_bit_is_found_wherever_it_is() {
     everything(&disk).await;
     let current = Path::new("/handoff/3/accounts-1");
     let slot = |path: &Path| match Header::parse(&disk.content(path).unwrap()) {
-        crate::segment::header::Parsed::Header(header) => header.number,
+        Parsed::Header(header) => header.number,
         other => panic!("{other:?}"),
     };
     assert_eq!(slot(current), 1, "the books are in the other slot");

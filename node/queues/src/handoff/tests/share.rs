@@ -204,3 +204,37 @@ async fn an_old_hint_stays_until_it_can_be_spared_and_holds_up_no_other() {
     assert_eq!(expire(2 * term, &[ShardId(2)]).await.expired, 50);
     assert_eq!(holder.marks.list().len(), 2);
 }
+
+#[tokio::test]
+async fn an_old_hint_stays_until_its_mark_is_durable() {
+    let mut holder = Holder::open(MemoryDisk::new(), config(), 0);
+    let disk = FaultDisk::new(Arc::new(MemoryDisk::new()));
+    let shared = Arc::new(disk.clone());
+    holder.marks = Marks::open("/marks/marks".into(), 3, shared, Executor::Inline).unwrap();
+    holder.append(1, false).await.unwrap();
+    let term = config().max_age_seconds * SECOND + 10;
+
+    disk.fail_sync(1);
+    holder.handoff.expire(term, &holder.marks, |_| None).await.unwrap_err();
+    assert_eq!(stats(&holder.handoff).pending, 1);
+
+    // The mark of a hint whose times are unknown covers all times.
+    assert_eq!(holder.handoff.expire(term, &holder.marks, |_| None).await.unwrap().expired, 1);
+    let [mark] = holder.marks.list()[..] else { panic!("{:?}", holder.marks.list()) };
+    assert_eq!((mark.from, mark.to), (i64::MIN, i64::MAX));
+}
+
+#[tokio::test]
+async fn a_segment_with_a_damaged_hint_is_not_shed() {
+    let memory = MemoryDisk::new();
+    let holder = Holder::open(memory.clone(), config(), 2 << 30);
+    for time in 1..=20 {
+        holder.append(time, false).await.unwrap();
+    }
+    memory.open(&segment(1), Open::Existing).unwrap().write_at(128 + 60, &[0xff]).unwrap();
+
+    // The damaged hint may have been an only copy, and its remains belong in the quarantine.
+    holder.set_available(0).await;
+    assert!(holder.shed(&[SHARD]).await > 0);
+    assert!(segments(&memory).contains(&segment(1)));
+}

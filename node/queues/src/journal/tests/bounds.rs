@@ -133,3 +133,24 @@ async fn bounds_that_cannot_be_written_keep_no_segment() {
     assert_eq!((disk.injected().writes, memory.content(&segment(1))), (1, None));
     assert_eq!(lost(memory.crash(Keep::All), MODES[0], 20), 0);
 }
+
+#[tokio::test]
+async fn bounds_that_can_neither_be_written_nor_removed_keep_their_records() {
+    // A single segment goes by a trim, and full ones by a release.
+    for last in [1, 20] {
+        let memory = MemoryDisk::new();
+        let disk = FaultDisk::new(Arc::new(memory.clone()));
+        disk.only(BOUNDS);
+        let journal = start(disk.clone(), MODES[0], 0).unwrap().journal;
+        for _ in 0..last {
+            journal.append_durable(ShardId(1), vec![7; 1_000].into()).await.unwrap();
+        }
+
+        disk.stop_after(0);
+        journal.release(Sequence(last)).await.unwrap();
+        journal.trim(Sequence(last)).await.unwrap();
+        assert!(disk.injected().stopped > 0);
+        assert!(memory.content(&segment(1)).is_some(), "{last} records");
+        assert_eq!(lost(memory.crash(Keep::All), MODES[0], last), 0, "{last} records");
+    }
+}

@@ -133,3 +133,19 @@ async fn a_later_sync_that_fails_poisons_the_journal() {
     assert_eq!(disk.operations(), operations, "it was synced again");
     assert_eq!(survivors(&memory, Keep::Synced), [1]);
 }
+
+#[tokio::test]
+async fn a_trim_syncs_first_and_leaves_a_journal_alone_whose_sync_has_failed() {
+    let memory = MemoryDisk::new();
+    let disk = FaultDisk::new(Arc::new(memory.clone()));
+    let journal = start(disk.clone());
+    assert!(buffer(&journal, 1).await.buffered);
+    let files = memory.paths();
+
+    disk.fail_sync(1);
+    for _ in 0..2 {
+        journal.trim(Sequence(1)).await.unwrap();
+        assert!(journal.poison().is_set());
+        assert_eq!(memory.paths(), files);
+    }
+}

@@ -99,6 +99,26 @@ async fn a_crash_at_every_operation_of_a_trim_keeps_sequence_and_records() {
 }
 
 #[tokio::test]
+async fn a_failed_sync_within_a_trim_keeps_the_sequence() {
+    for nth in 1.. {
+        let memory = MemoryDisk::new();
+        let disk = FaultDisk::new(Arc::new(memory.clone()));
+        let journal = try_open(Arc::new(disk.clone()), home()).unwrap().journal;
+        append(&journal, 1).await.unwrap();
+        disk.fail_sync(nth);
+        journal.trim(Sequence(1)).await.unwrap();
+
+        let Opened { recovery, .. } = open(&memory.crash(Keep::Synced));
+        assert_eq!((recovery.highest, recovery.damaged_records), (Sequence(1), 0), "sync {nth}");
+        assert_eq!(recovery.unreadable_segments, 0, "sync {nth}");
+        if disk.injected().syncs == 0 {
+            assert!(nth > 2, "the trim had too few syncs to mean anything: {nth}");
+            return;
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_trimmed_journal_torn_at_any_byte_begins_again_where_it_was() {
     let disk = MemoryDisk::new();
     let journal = open(&disk).journal;
