@@ -181,6 +181,10 @@ pub(crate) async fn expire_hints(cx: Arc<NodeContext>, handoff: Arc<Handoff>, ma
     loop {
         handoff.count_quarantines().await;
         timer.tick().await;
+        if handoff.totals().pending > 0 {
+            cx.refresh_conditions().await;
+        }
+
         let Some(now) = cx.clocks.trusted() else { continue };
         let repairable = |target, hint: &HintRecord| is_repairable(&cx, target, hint);
         match handoff.expire_repairable(now, &repairable, &marks, time_range).await {

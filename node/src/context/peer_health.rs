@@ -1,10 +1,10 @@
 //! Detects gray failures: members that are connected but slow or hung. Work between the other
 //! members then does not wait for them.
 //!
-//! Invariants: peers are probed only while some caller asks about their health, and no caller waits
-//! for a probe. A peer counts as healthy until recent probes show otherwise. It counts as slow only
-//! in comparison with a peer that is fast, so this node's own overload or narrow link makes no peer
-//! look sick.
+//! Invariants: peers are probed only while some caller asks about their health, and no request
+//! waits for a probe. A peer counts as healthy until recent probes show otherwise. It counts as
+//! slow only in comparison with a peer that is fast, so this node's own overload or narrow link
+//! makes no peer look sick.
 
 use std::{
     collections::BTreeMap,
@@ -105,6 +105,13 @@ impl NodeContext {
             }
             _ => PeerCondition::Well,
         }
+    }
+
+    /// Probes the members and gives them time to answer. Without this, a caller that asks only once
+    /// in a while would find them all well.
+    pub(crate) async fn refresh_conditions(&self) {
+        self.probe_peers(&mut self.peer_health.0.locked());
+        sleep(PROBE_INTERVAL).await;
     }
 
     /// Whether a member is connected, but known to be slow, withdrawn or hung.

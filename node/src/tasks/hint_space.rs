@@ -44,6 +44,7 @@ pub(crate) async fn run(cx: Arc<NodeContext>, handoff: Arc<Handoff>, marks: Arc<
 
 /// Replaces old hints with repair marks, beginning with the longest queue.
 async fn shed(cx: &NodeContext, handoff: &Handoff, marks: &Marks) {
+    cx.refresh_conditions().await;
     let mut targets = handoff.targets();
     targets.cold_sort_by_key(|target| Reverse(handoff.pending(*target)));
 
