@@ -380,6 +380,8 @@ fn a_round_keeps_the_values_that_arrive_during_it() {
         scene.deliver(&member.connect(&scene.before, slow).await, "hint").await;
         let leading = member.connect(&scene.before, ids[0]).await;
         take_step(&leading, ForgetStep::Finish { round: MetaIndex(1), fields: all }).await;
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(scene.names(), "gone hint live part rows slow", "an old round has counted");
         take_step(&leading, ForgetStep::Finish { round, fields }).await;
         scene.wait_names("hint live part rows slow").await;
         wait_until("equal replicas", async || equal(&client).await.is_ok()).await;

@@ -187,11 +187,19 @@ fn a_node_leaves_only_after_the_other_copy_is_repaired() {
 
 #[test]
 fn the_command_leave_verifies_the_other_copies_although_a_member_is_down() {
+    leave_beside_damage(&[NodeId(1), NodeId(3)]);
+}
+
+#[test]
+fn a_damaged_copy_holds_up_a_leave_although_another_one_is_intact() {
+    leave_beside_damage(&[NodeId(1)]);
+}
+
+fn leave_beside_damage(damaged: &[NodeId]) {
     simulated(async {
         let mut scene = Scene::begin(4, PAST, 4806).await;
         scene.cluster.stop(NodeId(4)).await;
-        let damaged = [NodeId(1), NodeId(3)];
-        for node in damaged {
+        for &node in damaged {
             scene.rot(node);
         }
 
@@ -201,12 +209,14 @@ fn the_command_leave_verifies_the_other_copies_although_a_member_is_down() {
         assert!(refusal.contains("is damaged, and must be repaired first"), "{refusal}");
         assert!(operator.member("n2").is_some());
 
-        // The repair needs the member that is down.
+        // The repair needs the member that is down, so the damaged block stays until then.
+        let verified = operator.client.shard_verify(shard, NodeId(1), TIME_LIMIT).await.unwrap();
+        assert_ne!(verified.found, 0);
         operator.cluster.restart(NodeId(4)).await;
         operator.cluster.wait_up(&operator.client, &operator.cluster.ids()).await;
         operator.must("node-ctl leave n2").await;
         operator.cluster.retire(NodeId(2)).await;
-        for node in damaged {
+        for &node in damaged {
             let verified = operator.client.shard_verify(shard, node, TIME_LIMIT).await.unwrap();
             assert_eq!(verified.found, 0);
             assert_eq!(export(&operator.client, "db", Some(node)).await.unwrap(), written);

@@ -25,6 +25,15 @@ fn journal(cluster: &Cluster) -> usize {
     paths.map(|path| memory.content(&path).unwrap().len()).sum()
 }
 
+/// The number of records in the journal's files.
+fn records(cluster: &Cluster) -> usize {
+    let memory = cluster.memory(ONE);
+    let mut paths = memory.paths();
+    paths.retain(|path| path.to_string_lossy().contains(JOURNAL));
+    let count = |bytes: Vec<u8>| bytes.windows(4).filter(|word| word == b"QREC").count();
+    paths.iter().map(|path| count(memory.content(path).unwrap())).sum()
+}
+
 #[test]
 fn an_idle_node_gives_the_room_of_its_journal_back_and_takes_it_again() {
     simulated(async {
@@ -59,6 +68,66 @@ fn an_idle_node_gives_the_room_of_its_journal_back_and_takes_it_again() {
         }
         cluster.finish().await;
     });
+}
+
+#[test]
+fn the_journal_keeps_the_records_that_are_not_folded() {
+    simulated(async {
+        let plan = Plan::of(1).configured(|_, config| {
+            config.journal.segment_bytes = 1;
+            config.journal.spare_segments = 0;
+            config.journal.idle_trim_ms = IDLE.as_millis() as u64;
+            config.shard.fold_age_ms = 3_600_000;
+        });
+        let mut cluster = Cluster::simulated_with(plan, 414).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let options = WriteOptions::default();
+        write(&client, "db", &[sample(0, 0)], &options, &Ledger::new()).await.unwrap();
+
+        // Without a file, a shard has its rows only in the journal.
+        sleep(2 * IDLE).await;
+        let shard = client.map().shards().next().unwrap().shard.id;
+        assert!(!cluster.data(ONE).join(format!("shards/{shard}/data.mdb")).exists());
+        assert!(records(&cluster) > 0);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn the_journal_keeps_its_records_while_their_highest_version_cannot_be_saved() {
+    // The journal gives back a single segment by a trim, and full segments by a release.
+    for segment_bytes in [1 << 20, 1] {
+        simulated(async move {
+            let plan = Plan::of(1).configured(move |_, config| {
+                config.journal.segment_bytes = segment_bytes;
+                config.journal.spare_segments = 0;
+                config.journal.idle_trim_ms = IDLE.as_millis() as u64;
+                config.shard.fold_age_ms = 50;
+            });
+            let mut cluster = Cluster::simulated_with(plan, 413).await;
+            let client = cluster.client().await;
+            create_database(&client, "db", 1).await;
+
+            // The restart takes the files that are open out of the fault's reach.
+            cluster.stop(ONE).await;
+            cluster.disk(ONE).only("/version");
+            cluster.restart(ONE).await;
+            cluster.wait_healthy(&client, &[ONE]).await;
+            cluster.disk(ONE).stop_after(0);
+            for n in 0..3 {
+                let options = WriteOptions::default();
+                write(&client, "db", &[sample(0, n)], &options, &Ledger::new()).await.unwrap();
+            }
+
+            let before = records(&cluster);
+            assert!(before >= 3);
+            sleep(2 * IDLE).await;
+            assert!(cluster.disk(ONE).injected().stopped > 0);
+            assert!(records(&cluster) >= before, "segments of {segment_bytes} bytes");
+            cluster.finish().await;
+        });
+    }
 }
 
 #[test]

@@ -184,6 +184,27 @@ async fn a_damaged_record_costs_itself_and_its_file_is_kept() {
 }
 
 #[tokio::test]
+async fn a_file_stays_until_its_last_record_was_sent() {
+    for sent in 1..30 {
+        let memory = MemoryDisk::new();
+        let (store, recovered) = open(memory.clone()).unwrap();
+        for n in 1..=30 {
+            store.keep(entry(n), 0, None).await.unwrap();
+        }
+        assert!(files(&memory).len() > 1);
+        let mut reading = Reading::new(recovered);
+        for n in 1..=sent {
+            assert_eq!(reading.next(&store).await, Some(n));
+        }
+        reading.end(&store).await;
+
+        let (store, recovered) = open(memory.crash(Keep::All)).unwrap();
+        let rest = Reading::new(recovered).rest(&store).await;
+        assert_eq!(rest, (sent + 1..=30).collect::<Vec<_>>());
+    }
+}
+
+#[tokio::test]
 async fn a_file_with_a_damaged_header_is_kept() {
     let memory = MemoryDisk::new();
     let (store, _) = open(memory.clone()).unwrap();

@@ -109,6 +109,14 @@ mod tests {
     }
 
     #[test]
+    fn a_hint_of_a_shard_that_the_map_lacks_is_not_repairable() {
+        let routing = RoutingTable::new(THIRD);
+        routing.install(Arc::new(PAIR.map()));
+        let hint = HintRecord { shard: ShardId(5), ..hint() };
+        assert!(!is_repairable(&routing.current(), TARGET, &hint, |_| true, |_| true));
+    }
+
+    #[test]
     fn a_repair_needs_another_owner_that_is_intact_and_up() {
         assert!(PAIR.is_repairable());
 

@@ -66,6 +66,8 @@ fn all_are_moved(seed: u64, points: Vec<Point>) {
         .await;
         let has_strays = || cluster.node(silent).view().health().to_json().contains("stray_points");
         wait_until("the removal of the rows", async || !has_strays()).await;
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(export(&client, "db", None).await.unwrap().lines().count(), points.len() + 1);
 
         // The last row within the group stays.
         let query = Query { node: Some(silent), to: EPOCH + 1, ..Query::all("db") };

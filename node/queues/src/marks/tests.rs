@@ -121,7 +121,7 @@ async fn marks_are_durable_behind_one_that_could_not_be_ended() {
     // The new file is synced, and has its name; the directory is not synced.
     disk.fail_sync(2);
     marks.end(marks.seen()[0]).await.unwrap_err();
-    assert_eq!(disk.injected().syncs, 1);
+    assert_eq!((disk.injected().syncs, marks.list().len()), (1, 2));
     for added in [mark(1, 3, 4), mark(3, 0, 9)] {
         marks.add(added).await.unwrap();
         for keep in [Keep::All, Keep::Synced] {

@@ -194,3 +194,20 @@ fn groups_are_made_ahead_for_many_policies_and_only_where_they_are_missing() {
     assert_eq!(cluster.apply(change), Outcome::Done);
     assert_eq!(cluster.map.databases, before);
 }
+
+#[test]
+fn a_group_gets_its_grace_although_an_earlier_one_expires() {
+    let mut cluster = Cluster::new();
+    let duration = Some(3 * DAY);
+    cluster.apply(alter(PolicyChange {
+        duration,
+        group_duration: Some(DAY),
+        ..PolicyChange::default()
+    }));
+    cluster.apply(groups(&[0, DAY as i64]));
+
+    cluster.at_ns = 5 * DAY;
+    cluster.apply(Change::ExpireGroups { grace_ns: HOUR });
+    let starts: Vec<i64> = cluster.policy().groups.iter().map(|group| group.start).collect();
+    assert_eq!(starts, [DAY as i64]);
+}

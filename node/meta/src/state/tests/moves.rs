@@ -155,3 +155,22 @@ fn with_two_copies_the_node_that_comes_or_goes_stands_in_for_a_lost_disk() {
         );
     }
 }
+
+#[test]
+fn no_owner_comes_or_goes_while_another_one_is_lacking() {
+    let mut cluster = cluster(5);
+    let shard = cluster.shard().id;
+    assert_eq!(cluster.apply(lose(1, &[shard.0])), Outcome::Done);
+    let before = cluster.owners();
+    for (from, to) in [(Some(2), None), (None, Some(NEW))] {
+        cluster.begin_move(from, to, true);
+        assert_eq!((cluster.move_step(), cluster.owners()), (None, before.clone()));
+    }
+}
+
+#[test]
+fn the_only_owner_is_not_released() {
+    let mut cluster = cluster(1);
+    cluster.begin_move(Some(1), None, false);
+    assert_eq!((cluster.move_step(), cluster.owners()), (None, vec![1]));
+}

@@ -355,6 +355,17 @@ fn the_last_answer_decides_where_a_group_ends() {
 }
 
 #[test]
+fn a_point_at_the_very_start_keeps_its_group() {
+    let (mut cluster, index) = two_closing();
+    let start = DAY as i64;
+    for node in [1, 2, 3] {
+        answer(&mut cluster, node, 2, index, (node == 2).then_some(start));
+    }
+    let group = cluster.policy().groups[1].clone();
+    assert_eq!((group.start, group.end), (start, start + 1));
+}
+
+#[test]
 fn points_up_to_the_end_keep_a_group_as_it_is() {
     let (mut cluster, index) = two_closing();
     for node in 1..=3 {

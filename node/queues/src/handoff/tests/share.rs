@@ -164,7 +164,7 @@ async fn a_few_needed_hints_pin_no_segment() {
 
 #[tokio::test]
 async fn no_crash_and_no_full_disk_loses_a_hint_that_is_requeued() {
-    for step in 0..60 {
+    for step in 0..70 {
         let memory = MemoryDisk::new();
         let disk = FaultDisk::new(Arc::new(memory.clone()));
         let (handoff, _) = open_with(Arc::new(disk.clone()), config());
@@ -174,8 +174,10 @@ async fn no_crash_and_no_full_disk_loses_a_hint_that_is_requeued() {
         holder.handoff.shared.share.store(0, std::sync::atomic::Ordering::Relaxed);
         if step < 40 {
             disk.stop_after(step);
-        } else {
+        } else if step < 60 {
             disk.set_room(Some((step - 40) * 100));
+        } else {
+            disk.fail_sync(step - 59);
         }
         let repairable = |_, hint: &HintRecord| hint.shard == SHARD;
         let shed = holder.handoff.shed(TARGET, &repairable, &holder.marks, |_| None).await;
