@@ -24,7 +24,7 @@ use quorate_memory::MutexExt;
 use super::{
     AccessPattern, last_commits,
     page::{self, BTreeHeader, MetaPage},
-    prefetch::{DiskWaits, Prefetcher, READ_AROUND_BYTES, joined, prefetch_ranges, requests},
+    prefetch::{DiskWaits, Prefetcher, READ_AROUND_BYTES, joined, prefetch_ranges},
     read_around::{ReadAround, ReadAroundGuard},
 };
 use crate::platform::page_cache;
@@ -140,11 +140,6 @@ impl FileMap {
         start..start + self.bytes()
     }
 
-    /// The offsets of the meta pages.
-    pub(super) fn meta_pages(&self) -> Range<u64> {
-        0..(page::META_PAGES * self.page_bytes.load(Relaxed)) as u64
-    }
-
     /// Switches read-around for a transaction, or for a part of one, while the guard lives.
     pub(super) fn enter(&self, pattern: AccessPattern) -> ReadAroundGuard<'_> {
         self.read_around.enter(pattern, Instant::now())
@@ -213,21 +208,6 @@ impl FileMap {
         let start = (address - addresses.start).checked_sub(page::PAGE_HEADER_BYTES)?;
         let end = start + page::pages_for(value.len(), page_bytes) * page_bytes;
         start.is_multiple_of(page_bytes).then_some(start as u64..end as u64)
-    }
-
-    /// Asks for the first page of each value that has pages of its own.
-    pub(super) fn prefetch_headers(&self, values: &[&[u8]]) {
-        let start = self.addresses().start;
-        let page_bytes = rustix::param::page_size() as u64;
-        let pages = values.iter().filter_map(|value| self.own_pages(value)).map(|pages| {
-            let first = pages.start / page_bytes * page_bytes;
-            first..first + page_bytes
-        });
-        for request in requests(pages) {
-            page_cache::prefetch_mapped(
-                start + request.start as usize..start + request.end as usize,
-            );
-        }
     }
 
     /// The size of the file's pages, in bytes.
