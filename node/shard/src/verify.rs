@@ -32,7 +32,10 @@ use super::{
     format::{checksum, directory, index::set::IdSet, state},
     store::handle::{OpenShard, ShardEnv, new_page_checksums},
 };
-use crate::{executor::Stopped, lmdb::read_through};
+use crate::{
+    executor::Stopped,
+    lmdb::{EnvError, read_through},
+};
 
 pub(super) mod background;
 pub(super) mod image;
@@ -206,7 +209,14 @@ impl Verification {
             return Ok(None);
         }
 
-        let done = self.progress.step(&shard.env, &|run| shard.is_building(run))?;
+        let done = match self.progress.step(&shard.env, &|run| shard.is_building(run)) {
+            // A page that has changed is a finding, after which the tables cannot be searched.
+            Err(ShardError::Env(EnvError::Damaged { why, .. })) => {
+                self.progress.report.problem(ProblemKind::Checksum, || why);
+                true
+            }
+            done => done?,
+        };
         Ok(done.then(|| std::mem::take(&mut self.progress.report)))
     }
 

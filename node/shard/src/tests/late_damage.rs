@@ -112,6 +112,16 @@ fn a_flipped_tag_value_in_the_index_fails_the_first_read_of_that_value() {
 }
 
 #[test]
+fn a_verification_reports_a_page_that_has_changed() {
+    let dir = scratch();
+    let (store, _) = many_series(dir.path());
+    replace(dir.path(), b"host\0\x012002\0\x01", 9, b'3');
+
+    let report = store.verify(SHARD).unwrap();
+    assert!(report.problems[0].to_string().contains("has changed"), "{report:?}");
+}
+
+#[test]
 fn a_damaged_meta_page_brings_no_older_commit_back() {
     type Damage = fn(&[u8]) -> (usize, Vec<u8>);
     let zeroed: Damage = |file| (newest_meta_page(file), vec![0; PAGE]);
