@@ -213,6 +213,7 @@ module.exports = {
     await sees(page, "#facts", "1 series");
     await press(page, "Escape");
     await page.reload();
+    await sees(page, "#legend", HOSTILE);
     await page.locator("#plot").press("End");
     for (const place of ["#m", "#field", "#by", "#filters", "#legend", "#tip"]) await sees(page, place, HOSTILE);
     await run(page, "SELECT words FROM /script/");
