@@ -118,8 +118,8 @@ impl DiskStallTracker {
         }
     }
 
-    /// Records the final result of a call, which Raft will see. An error marks the store as damaged,
-    /// unless it is a cancellation or a bad sector, after which a start fetches the metadata again.
+    /// Records the final result of a call, which Raft will see. An error marks the store as
+    /// damaged, unless it is a cancellation or a failed read of the disk, which a restart may cure.
     pub(super) fn note_end<T>(&self, ended: &Result<T, StoreError>) {
         let recurs = |error: &StoreError| {
             !matches!(error, StoreError::Cancelled | StoreError::Env(EnvError::Unreadable { .. }))

@@ -17,8 +17,8 @@ async fn start(seed: u64) -> (Cluster, Client) {
     (cluster, client)
 }
 
-/// Creates a database with a point at `EPOCH`, of the series of [`large`]. Returns the point's shard
-/// and its owners.
+/// Creates a database with a point at `EPOCH`, of the series of [`large`]. Returns the point's
+/// shard and its owners.
 async fn create(client: &Client, database: &str, copies: u32) -> (ShardId, Vec<NodeId>) {
     create_database(client, database, copies).await;
     let all = WriteOptions::at(Level::All);

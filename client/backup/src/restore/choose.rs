@@ -1,7 +1,7 @@
 //! Chooses the snapshot to restore, and reads its indexes.
 //!
-//! Invariant: a restore never silently falls back from a damaged snapshot to an older one, and takes
-//! an incomplete one only if it is named.
+//! Invariant: a restore never silently falls back from a damaged snapshot to an older one, and
+//! takes an incomplete one only if it is named.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 

@@ -98,8 +98,8 @@ pub(super) async fn write(
     let merged_sources = if target.measurement.is_some() { shared.measurements().len() } else { 1 };
     let mut collisions = CollisionCheck::new(merged_sources, execution.budget.most_bytes() / 4);
 
-    // Copies one measurement. The outer error is a failed read, and the inner one a failed or refused
-    // write.
+    // Copies one measurement. The outer error is a failed read, and the inner one a failed or
+    // refused write.
     let mut copy = async |mut answer: AnswerProducer| {
         collisions.begin_source();
         while let Some(mut chunk) = answer.next().await? {

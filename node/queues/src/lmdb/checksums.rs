@@ -167,7 +167,7 @@ impl PageChecksums {
         known.is_some() && known == extent.checksum(bytes)
     }
 
-    /// Checks with `read(2)` the pages that LMDB reads when it opens the environment in `directory`.
+    /// Checks with `read(2)` the pages that LMDB reads to open the environment in `directory`.
     pub(super) fn check_closed(&self, directory: &Path) -> Result<(), EnvError> {
         let mut history = self.history.locked();
         let Some(known) = history.last.as_ref().map(|last| last.meta) else { return Ok(()) };

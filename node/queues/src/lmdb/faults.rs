@@ -1,8 +1,8 @@
 //! Survives a page of a memory map that the disk cannot read.
 //!
-//! The kernel raises `SIGBUS` for such a page, which would end the process. The handler here records
-//! the place, and maps a page of zeros over it, so that the interrupted access can finish. The
-//! environment then fails the transaction, whatever that has made of the zeros.
+//! The kernel raises `SIGBUS` for such a page, which would end the process. The handler here
+//! records the place, and maps a page of zeros over it, so that the interrupted access can finish.
+//! The environment then fails the transaction, whatever that has made of the zeros.
 //!
 //! Invariants: the handler acts only on a fault in the map that its thread watches, and records the
 //! fault before any thread can see the zeros. Every other `SIGBUS` goes to the previous handler.
