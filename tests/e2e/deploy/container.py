@@ -6,6 +6,7 @@ Invariant: the command, its directory and the health check are read from the Doc
 import json
 import re
 import subprocess
+import tempfile
 import unittest
 from pathlib import Path
 
@@ -124,14 +125,19 @@ class Container(unittest.TestCase):
         host = Host(self, "n1")
         host.run("""mkdir scripts; echo '-- Nothing yet.' > scripts/1.iql; echo '# DDL' > scripts/2.iql; touch scripts/3.iql""")
         (host.home / "scripts/4.iql").write_text("CREATE USER tel WITH PASSWORD 's'\nGRANT ALL ON \"my-db\" TO tel\n")
+
+        # The host's home is in memory, which does not outlive a container.
+        kept = self.enterContext(tempfile.TemporaryDirectory(dir="/var/tmp"))
+        host.env["QUORATE_DIR"] = f"{kept}/quorate"
         command = [*ENTRYPOINT, "influxd", "-pidfile", "p", "-config", "/etc/influxdb/influxdb.conf", "--scripts", "scripts"]
         process = host.start(command, **OPEN, INFLUXDB_DB='"my-db"', INFLUXDB_DATA_DIR="/data")
         wait_healthy(host, process)
         self.assertIn('"my-db","ALL', host.run("curl -fg [::1]:8086/query -d 'q=SHOW GRANTS FOR tel'"))
         self.assertRegex(host.log(), "(?s)-pidfile has no effect.*whatever INFLUXDB_DATA_DIR says")
-        self.assertNotIn("lost with this container", host.log(), "the directory is on a mount of its own")
+        self.assertNotIn("lost with this container", host.log(), "the directory is on a disk")
         self.assertIn("THP_enabled:\t0", Path(f"/proc/{process.pid}/status").read_text())
         host.refuses("quorate influxd backup /backup", "quorate backup")
+        stop(process)
 
     def test_the_variables_of_listeners(self) -> None:
         host, command = Host(self, "n1"), [*ENTRYPOINT, *CMD]
