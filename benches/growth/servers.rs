@@ -79,6 +79,8 @@ impl Program {
                 None => command.arg("--bootstrap"),
             };
             command.arg("--config").arg(dir.join("settings")).arg("--data").arg(dir.join("data"));
+            // Clusters share their certificates, so each node keeps this file with its data.
+            command.env("QUORATE__CLUSTER_FILE", dir.join("cluster.json"));
             command.arg(format!("--listen={ip}:{QUIC}")).arg(format!("--gateway={ip}:{HTTP}"));
             Ok(command)
         })
