@@ -105,6 +105,7 @@ impl ContinuousQuery {
 /// Refuses to shorten a policy's retention to `retention_ns` if a continuous query would then lose
 /// points before it has read them for the last time.
 #[doc(hidden)]
+#[boxed]
 pub async fn check_retention_for_queries(
     client: &Client,
     policy: &Policy,

@@ -9,6 +9,7 @@ mod sequels;
 
 use std::collections::BTreeMap;
 
+use quorate_influxql::{Engine, Limits, admin::ContinuousQuery};
 use quorate_tests::harness::{
     dice::Dice,
     limit::{real, soak},
@@ -143,7 +144,13 @@ impl Home {
     }
 
     async fn downsample(&mut self, name: &str, select: &str, from: i64) {
-        self.ql(&format!("CREATE CONTINUOUS QUERY {name} ON metrics BEGIN {select} END")).await;
+        // Like an import, this also takes a query whose windows outlast its source.
+        let text = format!("CREATE CONTINUOUS QUERY {name} ON metrics BEGIN {select} END");
+        let query = ContinuousQuery::parse(&text).unwrap();
+        let engine = Engine::new(self.user.client.clone(), Limits::default());
+        let now = self.user.client.env().clock.wall_ns().cast_signed();
+        engine.create_continuous_query(&query, now, None).await.unwrap();
+
         let times = format!("--from {} --to {}", from * SECOND, (from + DAYS * DAY) * SECOND);
         self.run(&format!("quorate cq backfill metrics {name} --overwrite {times}")).await;
     }
