@@ -134,7 +134,9 @@ async fn check(
         slips::check_start(client, &deletion, time).await?;
     }
     slips::check_tag_keys(client, &deletion).await?;
-    if let (Some(named), None) = (context.policy.as_deref().filter(|name| !name.is_empty()), policy)
+    if policy.is_none()
+        && let Some(named) = context.policy.as_deref()
+        && !named.is_empty()
     {
         slips::check_other_policies(client, &deletion, database, named).await?;
     }
