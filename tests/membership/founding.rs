@@ -393,7 +393,7 @@ fn without_a_file_the_nodes_that_are_named_are_asked() {
 }
 
 #[test]
-fn machines_that_all_lost_their_disks_make_a_new_cluster_at_once() {
+fn machines_that_all_lack_their_disks_make_a_new_cluster_only_without_the_file() {
     simulated(async {
         let mut scene = Scene::start(9_303).await;
         for node in std::mem::take(&mut scene.nodes) {
@@ -404,14 +404,16 @@ fn machines_that_all_lost_their_disks_make_a_new_cluster_at_once() {
         for machine in &mut scene.machines {
             world.wipe(machine);
         }
-        let begun = Instant::now();
+
         let [one, two, three] = &scene.machines;
-        let nodes = tokio::join!(
-            world.start(one, StartMode::Bootstrap),
-            world.start(two, join(1)),
-            world.start(three, join(1)),
-        );
-        assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
+        let first = async {
+            let refusal = world.start(one, StartMode::Bootstrap).await.err();
+            assert!(matches!(refusal, Some(StartError::OnlyDataMissing { .. })), "{refusal:?}");
+
+            fs::remove_file(world.file(one)).unwrap();
+            world.start(one, StartMode::Bootstrap).await
+        };
+        let nodes = tokio::join!(first, world.start(two, join(1)), world.start(three, join(1)));
         scene.nodes = vec![nodes.0.unwrap(), nodes.1.unwrap(), nodes.2.unwrap()];
         scene.client = world.client(&[1, 2, 3]).await;
         wait_healthy(&scene.client, &ALL).await;

@@ -7,9 +7,9 @@
 //! because the members of a running cluster keep dialling a node that they have lost.
 //!
 //! Invariants: a node that a running cluster knows founds no other cluster. It waits while a member
-//! in its cluster file does not answer. If that file lists no other member, the node refuses to
-//! start, because its disk may just not be mounted. Without the file and without `members`, it
-//! founds a cluster at once.
+//! in its cluster file does not answer. If no member in that file has the cluster, the node refuses
+//! to start, because their disks may just not be mounted. Without the file and without `members`,
+//! it founds a cluster at once.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -86,11 +86,17 @@ impl KnownMembers {
     }
 }
 
-/// Refuses to found a cluster if the cluster file says that the node was the only member of one.
-fn check_was_not_alone(config: &NodeConfig, cluster: &str, name: &str) -> Result<(), StartError> {
+/// Refuses to found a cluster if the cluster file records one, and `is_hopeless` says of that file
+/// that no other member can have the cluster.
+fn refuse_lost_cluster(
+    config: &NodeConfig,
+    cluster: &str,
+    name: &str,
+    is_hopeless: fn(&ClusterFile) -> bool,
+) -> Result<(), StartError> {
     let Some(path) = &config.cluster_file else { return Ok(()) };
     match ClusterFile::read(path, cluster, name) {
-        Ok(Some(file)) if file.members.is_empty() => Err(StartError::OnlyDataMissing {
+        Ok(Some(file)) if is_hopeless(&file) => Err(StartError::OnlyDataMissing {
             data: config.data.clone(),
             cluster_file: path.clone(),
         }),
@@ -113,7 +119,10 @@ pub(super) fn check_before_opening(
         StartMode::Restart => true,
         StartMode::Join(_) => false,
     };
-    if is_empty && has_nobody_to_ask { check_was_not_alone(config, cluster, name) } else { Ok(()) }
+    if is_empty && has_nobody_to_ask {
+        refuse_lost_cluster(config, cluster, name, |file| file.members.is_empty())?;
+    }
+    Ok(())
 }
 
 /// Makes a node that has no cluster a member of one. The node founds a new cluster, joins the
@@ -142,7 +151,8 @@ pub(super) async fn enter(
 
     identity.founder = joined.is_none();
     if identity.founder {
-        check_was_not_alone(config, &identity.cluster_name, &identity.name)?;
+        // All members that the file lists have answered that they have no cluster.
+        refuse_lost_cluster(config, &identity.cluster_name, &identity.name, |_| true)?;
     }
     let (cluster, node) = match joined {
         Some(joined) => (joined.cluster, joined.node),
@@ -226,7 +236,7 @@ async fn look_for_cluster(
                  second cluster"
             ),
             _ => {
-                tracing::warn!("found no existing cluster at {asked}: bootstrapping a new one");
+                tracing::warn!("found no existing cluster at {asked}");
                 return Ok(None);
             }
         }

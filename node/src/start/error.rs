@@ -59,7 +59,7 @@ pub enum StartError {
         /// Why that member refuses the node.
         reason: String,
     },
-    /// The data directory is empty, although the node was the only member of a cluster.
+    /// The data directory is empty, although the node had a cluster, and no other member has it.
     #[error(
         "the data directory {} is empty, but {} says that this node has a cluster, so it creates \
          no new one", data.display(), cluster_file.display()
