@@ -51,7 +51,7 @@ impl ShardStore {
             let _writer = slot.lock_writes()?;
             inner.note_changed(&slot).map(|()| is_removed)
         };
-        self.write_for_repair(remove).await?
+        self.run_as_fold(remove).await?
     }
 }
 

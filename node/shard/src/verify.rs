@@ -283,13 +283,14 @@ impl ShardStore {
     }
 
     /// Runs a verification, or a step of one, on a thread of repairs. Only a few run at once,
-    /// because each decodes blocks.
+    /// because each decodes blocks. They have the priority of folds, because a fold that must grow
+    /// the map waits for their long transactions.
     pub(crate) async fn run_verification<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Stopped> {
         let permit = self.verification_permit().await;
-        self.run_repair(move || {
+        self.run_as_fold(move || {
             let _permit = permit;
             work()
         })

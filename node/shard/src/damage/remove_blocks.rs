@@ -54,7 +54,7 @@ impl ShardStore {
         let inner = Arc::clone(&self.inner);
         let slot = inner.slot(shard).ok_or(ShardError::Gone(shard))?;
         let job = move || inner.excise(&slot).map_err(|error| inner.stop_if_damaged(&slot, error));
-        self.write_for_repair(job).await?
+        self.run_as_fold(job).await?
     }
 }
 

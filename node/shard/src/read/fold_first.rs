@@ -68,7 +68,7 @@ impl ShardStore {
                 let slot = Arc::clone(&slot);
                 let times = times.clone();
                 if !self
-                    .write_for_repair(move || fold_towards(&store.inner, &slot, &times, last))
+                    .run_as_fold(move || fold_towards(&store.inner, &slot, &times, last))
                     .await?
                 {
                     break;

@@ -2,7 +2,8 @@
 //!
 //! A low priority keeps repairs out of the way of acknowledgements. A job gets normal priority
 //! instead while a request waits for a repair, or while [`crate::healing`] has had less than its
-//! share of the time. A job that writes to a shard always has it, because folds wait for its locks.
+//! share of the time. A job that writes to a shard or verifies it always has it, because folds wait
+//! for its locks.
 
 use std::{
     sync::{Arc, Mutex},
@@ -74,7 +75,7 @@ impl ShardStore {
     }
 
     /// Like [`Self::run_repair`], for work that keeps folds or merges from its shard.
-    pub(crate) async fn write_for_repair<T: Send + 'static>(
+    pub(crate) async fn run_as_fold<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Stopped> {
@@ -137,5 +138,13 @@ mod tests {
         assert_eq!(store.run_repair(nice).await.unwrap(), normal);
         store.hurry_repairs(Duration::ZERO);
         assert_eq!(store.run_repair(nice).await.unwrap(), low);
+    }
+
+    #[tokio::test]
+    async fn a_verification_has_the_priority_of_the_folds_that_may_wait_for_it() {
+        let dir = scratch();
+        let config = Config { repair_nice: 10, ..tiny() };
+        let store = ShardStore::open(config, dir.path(), Executor::Thread).unwrap();
+        assert_eq!(store.run_verification(nice).await.unwrap(), nice());
     }
 }

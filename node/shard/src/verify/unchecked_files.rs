@@ -25,8 +25,7 @@ impl ShardStore {
         self.inner.slots_snapshot().iter().filter(is_unverified).map(|slot| slot.id).collect()
     }
 
-    /// Verifies a shard on a thread of low priority. With `migrate`, an intact shard gets a
-    /// checksum if it has none.
+    /// Verifies a shard. With `migrate`, an intact shard gets a checksum if it has none.
     ///
     /// # Errors
     /// The shard cannot be read or written.

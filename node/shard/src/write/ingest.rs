@@ -52,7 +52,7 @@ impl ShardStore {
     #[boxed]
     pub async fn ingest(&self, shard: ShardId, rows: Vec<SeriesRows>) -> Result<(), ShardError> {
         let store = self.clone();
-        self.write_for_repair(move || store.ingest_now(shard, rows)).await?
+        self.run_as_fold(move || store.ingest_now(shard, rows)).await?
     }
 
     /// Runs [`Self::ingest`] in the calling thread, and blocks.
