@@ -9,7 +9,7 @@ use std::{
 
 use quorate_client::Query;
 use quorate_loader::{
-    CsvOptions, Error, Event, Interrupter, LoadOptions, Loader, Precision, Source,
+    CsvOptions, Error, Event, Format, Interrupter, LoadOptions, Loader, Precision, Source,
 };
 use quorate_tests::harness::{cluster::Cluster, limit::real, net::Link};
 use tokio::time::timeout;
@@ -122,6 +122,31 @@ pump flow=3 2
             let series = client.aggregate(query, 0).await.unwrap().next().await.unwrap().unwrap();
             assert_eq!(series.fields[0].windows[0].1.count, count, "{policy}");
         }
+    });
+}
+
+#[test]
+fn a_column_that_may_be_a_tag_stops_the_load_while_the_tags_cannot_be_read() {
+    real(async {
+        let mut cluster = Cluster::real(3).await;
+        let client = cluster.client().await;
+        let lines = Source::reader("lines", &b"room,floor=1 temp=1 1700000000000000000\n"[..]);
+        let first = Loader::open(lines, &LoadOptions::new("rooms").create()).unwrap();
+        first.load(&client).await.unwrap();
+        for id in cluster.ids().into_iter().skip(1) {
+            cluster.stop(id).await;
+        }
+
+        let rows = Source::reader("rows", &b"time,floor,temp\n2023-11-14T22:13:21Z,1,2\n"[..]);
+        let options = LoadOptions::new("rooms")
+            .format(Format::Csv)
+            .csv(CsvOptions::new().measurement("room"))
+            .timeout(Duration::from_millis(500))
+            .retry(Duration::ZERO);
+        let failure = Loader::open(rows, &options).unwrap().load(&client).await.unwrap_err();
+        let text = failure.cause.to_string();
+        assert!(text.starts_with(r#"the column "floor" may be a tag"#), "{text}");
+        cluster.finish().await;
     });
 }
 

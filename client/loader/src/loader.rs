@@ -268,7 +268,7 @@ async fn run(
         };
 
         let send = async {
-            hidden_tags.check(&parsed).await;
+            hidden_tags.check(&parsed).await?;
             sender.send(parsed).await
         };
         tokio::select! {

@@ -1,10 +1,10 @@
 //! Looks up the tags that the measurements of a load already have. It also warns before the load
 //! creates a field that has the name of a tag, or whose column may have been a tag in a query
-//! result. Such a field would hide the tag from queries.
+//! result. Such a field would hide the tag in its rows.
 //!
 //! Invariants: a measurement is looked up at most once, and only if the input has a name that is
-//! not among its fields. So a row means the same each time that it is parsed. A failed lookup never
-//! fails a load.
+//! not among its fields. So a row means the same each time that it is parsed. A failed lookup stops
+//! a load only if the meaning of a column depends on it, and the client has the right to read.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -13,6 +13,7 @@ use std::{
 
 use quorate_client::{Client, Database, Error, Level, Query};
 use quorate_protocol::{
+    code::Code,
     point::key::{SeriesName, escape_tag},
     schema::FieldType,
     select::Listed,
@@ -41,7 +42,9 @@ pub(crate) struct StoredTags {
     keys: HashMap<Vec<u8>, OnceCell<TagKeySet>>,
     /// Why a lookup has failed. No further measurement is tried, because each could take the whole
     /// timeout.
-    lookup_failure: OnceLock<String>,
+    lookup_failure: OnceLock<Error>,
+    /// The first column that the parser took for a field after that failure.
+    undecided_column: OnceLock<String>,
 }
 
 impl StoredTags {
@@ -60,6 +63,7 @@ impl StoredTags {
             },
             keys: names.map(|name| (name, OnceCell::new())).collect(),
             lookup_failure: OnceLock::new(),
+            undecided_column: OnceLock::new(),
         })
     }
 
@@ -80,7 +84,12 @@ impl StoredTags {
                 // The channel closes when the task has ended, or when its runtime has.
                 let _ = wait.recv();
             }
-            cell.get().is_some_and(|keys| keys.contains(key.as_bytes()))
+
+            let is_tag = cell.get().is_some_and(|keys| keys.contains(key.as_bytes()));
+            if !is_tag && stored.lookup_failure.get().is_some() {
+                stored.undecided_column.get_or_init(|| key.to_owned());
+            }
+            is_tag
         })
     }
 
@@ -100,7 +109,7 @@ impl StoredTags {
                     ..Query::all(&self.database.name)
                 };
                 if let Err(error) = self.list(query, &mut keys).await {
-                    self.lookup_failure.get_or_init(|| error.to_string());
+                    self.lookup_failure.get_or_init(|| error);
                 }
             }
         }
@@ -137,7 +146,33 @@ impl HiddenTags {
     }
 
     /// Checks a batch that is about to be sent.
-    pub(crate) async fn check(&mut self, parsed: &ParsedBatch) {
+    pub(crate) async fn check(&mut self, parsed: &ParsedBatch) -> Result<(), crate::Error> {
+        self.check_lookups()?;
+        self.warn_of_new_fields(parsed).await;
+        Ok(())
+    }
+
+    /// Refuses a column that became a field only because the stored tags could not be read.
+    fn check_lookups(&mut self) -> Result<(), crate::Error> {
+        let stored = Arc::clone(&self.stored);
+        let Some(failure) = stored.lookup_failure.get() else { return Ok(()) };
+        let Some(column) = stored.undecided_column.get() else { return Ok(()) };
+
+        // A job that may only write never sees the tags, so each of its loads means the same.
+        if failure.code() == Code::Unauthorised {
+            self.warn(format!(
+                "warning: the tags of the database cannot be read ({failure}), so new columns \
+                 become fields unless --tags names them"
+            ));
+            return Ok(());
+        }
+        Err(crate::Error::Options(format!(
+            "the column {column:?} may be a tag, but the tags of the database cannot be read: \
+             {failure}. Load again later, or declare the column with --tags or --columns"
+        )))
+    }
+
+    async fn warn_of_new_fields(&mut self, parsed: &ParsedBatch) {
         let stored = Arc::clone(&self.stored);
         let map = stored.client.map();
         let Some(database) = map.database(stored.database.id) else { return };
@@ -167,16 +202,6 @@ impl HiddenTags {
                 let fields: Vec<&[u8]> = unclear.iter().map(|(field, _)| *field).collect();
                 self.warn(describe_unclear(&database.name, &policy.name, name, &fields, &options));
             }
-        }
-        // Line protocol marks its tags itself, so a failed lookup affects only CSV.
-        if let Some(failure) = stored.lookup_failure.get()
-            && parsed.chunks.iter().any(|chunk| matches!(chunk.format, ChunkFormat::Rows(_)))
-        {
-            self.warn(format!(
-                "warning: the tags of the database cannot be read ({failure}), so new columns \
-                 become fields unless --tags names them. A field hides a tag of the same name \
-                 until 'quorate drop-field' removes it"
-            ));
         }
     }
 
@@ -244,9 +269,9 @@ fn declarations(given: &[String], columns: &[(&[u8], FieldType)]) -> ColumnDecla
 /// Builds the warning about a new field that has the name of a tag.
 fn describe(database: &str, policy: &str, measurement: &[u8], field: &[u8]) -> String {
     format!(
-        "warning: this load creates the field {:?} in {:?}, which has a tag of that name. Queries \
-         that name the tag will get the field instead, until 'quorate drop-field {}' deletes the \
-         field with its values",
+        "warning: this load creates the field {:?} in {:?}, which has a tag of that name. In the \
+         rows that have the field, queries get it instead of the tag, until \
+         'quorate drop-field {}' deletes the field with its values",
         String::from_utf8_lossy(field),
         String::from_utf8_lossy(measurement),
         field_arguments(database, policy, measurement, field)
@@ -271,7 +296,7 @@ fn describe_unclear(
     format!(
         "warning: this load creates the field{plural} {} in {:?}, but a query result does not mark \
          which columns were tags. Name all tag columns, including numeric ones, as in '{as_tags}'. \
-         A field hides the tag of its name from queries until 'quorate drop-field {}' deletes the \
+         A field hides the tag of its name in its rows until 'quorate drop-field {}' deletes the \
          field with its values. If all are fields, '{as_fields}' says so",
         names.join(", "),
         String::from_utf8_lossy(measurement),
