@@ -10,9 +10,9 @@
 //!
 //! Invariants: a node leaves only if a map says so. It keeps voting until it knows of a committed
 //! configuration without it, because without its vote the others might never commit that
-//! configuration. It records that it has left only when it has no pending hints, and no revocations
-//! that a recovered cluster lacks. A client is told that a node has left only once its vote is
-//! dropped, so that the operator may then stop it.
+//! configuration. It records that it has left only when it has no pending hints, no rows after the
+//! end of their group, and no revocations that a recovered cluster lacks. A client is told that a
+//! node has left only once its vote is dropped, so that the operator may then stop it.
 
 use std::{
     sync::{
@@ -114,10 +114,7 @@ pub(crate) async fn run(departure: Arc<NodeDeparture>) {
 
     loop {
         let handed = departure.deliveries.hand_on(HandOn { deadline_ms: config.hand_on_ms }).await;
-        if handed.pending == 0
-            && !departure.deliveries.has_pending_hints()
-            && marks::hand_on(&departure.repairs).await
-        {
+        if !departure.deliveries.has_pending_hints() && marks::hand_on(&departure.repairs).await {
             break;
         }
         tracing::warn!(

@@ -123,6 +123,17 @@ pub async fn create_groups(
     proposed.index
 }
 
+/// Proposes a change through this node, and returns the reason why it was refused.
+pub async fn refusal_of(connection: &Arc<Connection>, change: &Change, deadline_ms: u32) -> String {
+    let request = Propose { deadline_ms, forwarded: false, after: MetaIndex(u64::MAX) };
+    let deadline = Instant::now() + TIME_LIMIT;
+    let reply = connection.exchange(&request, change.encode().unwrap(), deadline, 1 << 20).await;
+    match reply.unwrap().0.outcome {
+        Outcome::Refused { detail, .. } => detail,
+        outcome => panic!("{change:?} was not refused: {outcome:?}"),
+    }
+}
+
 /// Points of one shard as an encoded batch with this version. All groups and fields must exist.
 #[must_use]
 pub fn encode(

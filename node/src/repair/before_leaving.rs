@@ -6,7 +6,8 @@
 //! damaged one is repaired while the leaving node can still help. The work runs as a task of the
 //! node that was asked, so for a large node it may outlast many requests. A result answers one
 //! request, and only while it is recent. A node that is down is not waited for: removing it gives
-//! up the rows that only it had.
+//! up the rows that only it had. No owner pulls rows after the end of their group, so the work
+//! waits until the leaving node has moved those.
 //!
 //! This work is called *spreading* the node's rows.
 
@@ -20,6 +21,7 @@ use futures_util::future::join_all;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
+    hash::Slice,
     id::{NodeId, ShardId, Version},
     message::Repaired,
     shell,
@@ -30,7 +32,11 @@ use tokio::{
 };
 
 use super::{
-    RepairService, RepairTask, ask_for_repair, hint_limit::RepairPacing,
+    RepairService, RepairTask, ask_for_repair,
+    fetch::SourceReplica,
+    hint_limit::RepairPacing,
+    narrow::ShardRegion,
+    reconcile::{self, ReconcileError},
     verify_remaining::CopyNotIntact,
 };
 use crate::{context::reach, members::duplicates::answers_late};
@@ -38,7 +44,7 @@ use crate::{context::reach, members::duplicates::answers_late};
 /// How often the other owners of a shard are asked, and the pause in between.
 const MAX_ATTEMPTS: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How long the work waits for the repair of a damaged copy.
+/// How long the work waits for the repair of a damaged copy, or for stray rows to be moved.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time for dialling an owner that has come up a moment ago.
 const REACH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -133,7 +139,8 @@ impl RepairService {
                 shard.owners.iter().copied().filter(|owner| up.contains(owner)).collect();
             let spread = async {
                 let sound = self.sound_copies(shard.id, &others, progress).await?;
-                self.spread_shard(shard.id, node, &sound).await
+                self.spread_shard(shard.id, node, &sound).await?;
+                self.await_strays_moved(shard.id, node, progress).await
             };
             spread.await.map_err(|why| {
                 let name = map.name_of(node);
@@ -200,6 +207,62 @@ impl RepairService {
             }
         }
         Err(damage)
+    }
+
+    /// Returns once the leaving node has no rows after the end of a shard's group.
+    async fn await_strays_moved(
+        self: &Arc<Self>,
+        shard: ShardId,
+        node: NodeId,
+        progress: &watch::Sender<RowHandoverProgress>,
+    ) -> Result<(), String> {
+        let began = Instant::now();
+        loop {
+            match self.has_strays_on(node, shard).await {
+                Ok(false) => break,
+                // A shard that was dropped meanwhile needs no copy.
+                _ if self.cx.meta.map().shard(shard).is_none() => break,
+                Err(error) => return Err(error.to_string()),
+                Ok(true) => {}
+            }
+
+            let why = format!(
+                "node {} is still moving points that lie after the end of their shard group",
+                self.cx.name_of(node)
+            );
+            if began.elapsed() >= REPAIR_TIMEOUT {
+                return Err(why);
+            }
+            progress.send_modify(|progress| {
+                progress.waits_for = Some(format!("shard {shard} waits, because {why}"));
+            });
+            sleep(RETRY_PAUSE).await;
+        }
+        progress.send_modify(|progress| progress.waits_for = None);
+        Ok(())
+    }
+
+    /// Whether the copy on `owner`, which may be this node, has rows after the end of its group.
+    async fn has_strays_on(
+        self: &Arc<Self>,
+        owner: NodeId,
+        shard: ShardId,
+    ) -> Result<bool, ReconcileError> {
+        let Some(end) = self.cx.routing.current().shard(shard).map(|place| place.end) else {
+            return Ok(false);
+        };
+        if owner == self.cx.node {
+            let found = self.shards.find_strays(shard, end).await;
+            return found
+                .map_err(|error| ReconcileError::Here(self.replicas.shard_failure(&error)));
+        }
+
+        let progress = watch::Sender::new(Repaired::default());
+        let source = SourceReplica::reach(self, owner, shard, &progress).await?;
+        let after_end = ShardRegion { from: end, to: i64::MAX, slice: Slice::ALL };
+        let Some(region) = after_end.within(source.span) else { return Ok(false) };
+        let request = reconcile::digests(&source, region, 0, 1, Version(u64::MAX));
+        Ok(reconcile::count_values(&reconcile::ask(&source, request).await?) > 0)
     }
 
     /// Whether a member answers now. An open connection is not enough, because it outlasts a killed

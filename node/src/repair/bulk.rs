@@ -7,6 +7,8 @@
 //! Invariants: the pass begins after all participants were fenced. Copies lose only deleted values,
 //! so if owners have had the same digest at some time after that, each has everything that any of
 //! them had at its fence. The result covers all other times at which one of them had a row.
+//! Rows after the end of the group are fetched too, and refused. So a move waits until its source
+//! has moved those rows, and a drained node does not leave with them.
 //!
 //! A *refill* brings an owner that lacks a shard's data up to date. An owner is *fenced* once it
 //! has finished the writes that it admitted under older maps.

@@ -5,7 +5,8 @@
 //! dial a node that is not an owner or not a member.
 //!
 //! Invariants: after a success, the owner has every value of this copy, or one that has replaced
-//! it. The owner applies its own deletions to the rows, so an old copy revives nothing.
+//! it. The owner applies its own deletions to the rows, so an old copy revives nothing. Rows after
+//! the end of the shard's group are not pushed, so callers first wait until those have been moved.
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,35 +35,18 @@ const INGEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// owners are down.
 const MAX_ATTEMPTS: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// How often a removed node checks whether its stray rows have been moved.
+const STRAYS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Offers all live shards of this removed node to their owners, until one owner of each has
 /// accepted the rows.
 pub(crate) async fn before_leaving(repairs: &Arc<RepairService>) {
-    let mut left = repairs.shards.shards();
-    for attempt in 0..MAX_ATTEMPTS {
-        if attempt > 0 && !left.is_empty() {
-            sleep(RETRY_PAUSE).await;
-        }
-        for shard in std::mem::take(&mut left) {
-            let snapshot = repairs.cx.routing.current();
-            let Some(place) = snapshot.shard(shard) else { continue };
-            let mut is_taken = false;
-            for owner in
-                place.owners.iter().filter(|owner| !snapshot.map.is_lacking(shard, **owner))
-            {
-                // An owner of an earlier version never takes rows in this way, so it is not asked
-                // again.
-                is_taken |= matches!(
-                    push_missing(repairs, shard, *owner).await,
-                    Ok(()) | Err(ReconcileError::Old)
-                );
-            }
-            if !is_taken {
-                left.push(shard);
-            }
-        }
+    let shards = repairs.shards.shards();
+    for shard in &shards {
+        wait_until_strays_are_moved(repairs, *shard).await;
     }
 
+    let left = offer_all(shards, |shard| offer(repairs, shard)).await;
     if let Some(shard) = left.first() {
         tracing::warn!(
             shards = left.len(),
@@ -71,6 +55,68 @@ pub(crate) async fn before_leaving(repairs: &Arc<RepairService>) {
              remain in its data directory"
         );
     }
+}
+
+/// Waits until the node's task for stray rows has moved those of a shard. No other node has them,
+/// and a node that has left never starts again, so the wait has no limit.
+async fn wait_until_strays_are_moved(repairs: &RepairService, shard: ShardId) {
+    let mut is_logged = false;
+    loop {
+        let Some(end) = repairs.cx.routing.current().shard(shard).map(|place| place.end) else {
+            return;
+        };
+        // The push reports a shard that cannot be read.
+        if !matches!(repairs.shards.find_strays(shard, end).await, Ok(true)) {
+            return;
+        }
+
+        if !is_logged {
+            tracing::warn!(
+                %shard,
+                help = "start the nodes that are down; to give these points up, stop this node",
+                "this node leaves once it has moved the points that lie after the end of their \
+                 shard group"
+            );
+            is_logged = true;
+        }
+        sleep(STRAYS_POLL_INTERVAL).await;
+    }
+}
+
+/// Offers each shard until an owner takes it, or the attempts are used up. Returns the shards that
+/// no owner has taken.
+async fn offer_all<F>(mut left: Vec<ShardId>, offer: impl Fn(ShardId) -> F) -> Vec<ShardId>
+where
+    F: Future<Output = Option<PushResults>>,
+{
+    // An owner of an earlier version never takes rows in this way, so it is not asked again.
+    let is_final = |result: &_| matches!(result, Ok(()) | Err(ReconcileError::Old));
+    for attempt in 0..MAX_ATTEMPTS {
+        if attempt > 0 && !left.is_empty() {
+            sleep(RETRY_PAUSE).await;
+        }
+        for shard in std::mem::take(&mut left) {
+            if offer(shard).await.is_some_and(|results| !results.iter().any(is_final)) {
+                left.push(shard);
+            }
+        }
+    }
+    left
+}
+
+/// The result of a push for each owner.
+type PushResults = Vec<Result<(), ReconcileError>>;
+
+/// Pushes a shard to each of its intact owners. Returns `None` if the shard is gone.
+async fn offer(repairs: &Arc<RepairService>, shard: ShardId) -> Option<PushResults> {
+    let snapshot = repairs.cx.routing.current();
+    let mut results = Vec::new();
+    for &owner in &snapshot.shard(shard)?.owners {
+        if !snapshot.map.is_lacking(shard, owner) {
+            results.push(push_missing(repairs, shard, owner).await);
+        }
+    }
+    Some(results)
 }
 
 /// Sends `owner` all rows of this node's copy that it lacks.
@@ -174,4 +220,28 @@ fn encode(item: ScanItem) -> Result<Vec<Vec<u8>>, ScanError> {
         entries.push(entry);
     });
     Ok(entries)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, future::ready};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shard_is_offered_again_until_one_owner_has_taken_it() {
+        for (failures, is_taken) in [(0, true), (2, true), (3, false)] {
+            let offers = Cell::new(0);
+            let offer = |_| {
+                offers.set(offers.get() + 1);
+                let second =
+                    if offers.get() > failures { Ok(()) } else { Err(ReconcileError::Full) };
+                ready(Some(vec![Err(ReconcileError::Down), second]))
+            };
+
+            let left = offer_all(vec![ShardId(1)], offer).await;
+            assert_eq!(left.is_empty(), is_taken, "{failures} failures");
+            assert_eq!(offers.get(), MAX_ATTEMPTS.min(failures + 1));
+        }
+    }
 }

@@ -1,8 +1,9 @@
 //! Rows that a silent node holds after the end of their group all reach the next group, also if
-//! the node has lost the shard meanwhile.
+//! the node has lost the shard meanwhile, or leaves the cluster.
 
 use quorate_client::{Point, Query};
 use quorate_tests::harness::{cluster::DiskFault, load::large, observe::export_query};
+use tokio::time::timeout;
 
 use super::*;
 
@@ -142,6 +143,102 @@ fn a_surplus_copy_stays_while_its_row_after_the_end_of_its_group_is_not_even_fol
         }
         cluster.rejoin(former);
         wait_for_both_points(&client).await;
+        cluster.finish().await;
+    });
+}
+
+/// Three nodes, of which one is down and alone has a point after the end of its group. The disks of
+/// the others are full, so that it cannot move the point. Returns that node and the others.
+async fn stray_that_cannot_move(seed: u64) -> (Cluster, Client, NodeId, [NodeId; 2]) {
+    let (mut cluster, client) = two_owners(seed).await;
+    let map = client.map();
+    let shard = raw::encode(&map, "db", &[sample(0, 8)], Version(1)).0.shard;
+    let silent = *map.shard(shard).unwrap().shard.owners.iter().max().unwrap();
+    store_on(&mut cluster, &client, "db", silent, &[sample(0, 8)]).await;
+    cluster.stop(silent).await;
+    sleep(Duration::from_secs(10)).await;
+    end_group_without(&mut cluster, "db", silent).await;
+
+    let mut others = cluster.ids();
+    others.retain(|node| *node != silent);
+    let others = [others[0], others[1]];
+    fill_journals(&cluster, others);
+    (cluster, client, silent, others)
+}
+
+fn free_journals(cluster: &Cluster, nodes: [NodeId; 2]) {
+    for node in nodes {
+        cluster.disk(node).set_room(None);
+    }
+}
+
+#[test]
+fn a_removed_node_stays_until_it_has_moved_its_row() {
+    simulated(async {
+        let (mut cluster, client, silent, others) = stray_that_cannot_move(146).await;
+        client.change(Change::Leave { node: silent }).await.unwrap();
+        cluster.restart(silent).await;
+        let left = timeout(Duration::from_secs(15), cluster.node(silent).left()).await;
+        assert!(left.is_err(), "the node has left with its row");
+
+        free_journals(&cluster, others);
+        cluster.retire(silent).await;
+        wait_for_both_points(&client).await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_leave_waits_until_the_node_has_moved_its_row() {
+    simulated(async {
+        let (mut cluster, client, silent, others) = stray_that_cannot_move(147).await;
+        cluster.restart(silent).await;
+        cluster.wait_up(&client, &cluster.ids()).await;
+        let leave = Change::LeaveNode { node: silent };
+        let writer = Raw::new(cluster.client_env(), cluster.client_credentials("operator"));
+        for asked in [others[0], silent] {
+            let connection = writer.connect(&client.map(), asked).await;
+            let refusal = raw::refusal_of(&connection, &leave, 6_000).await;
+            assert!(refusal.contains("is still moving points"), "{refusal}");
+        }
+
+        // The operator stops the node as soon as the command has returned.
+        free_journals(&cluster, others);
+        wait_for("the leave", CONVERGENCE, async || {
+            client.change(leave.clone()).await.map_err(|error| error.to_string())
+        })
+        .await;
+        cluster.stop(silent).await;
+        wait_for_both_points(&client).await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_drained_node_leaves_only_after_it_has_moved_its_rows() {
+    simulated(async {
+        let (mut cluster, client) = start(148).await;
+        let (_, owners) = create(&client, "db", 2).await;
+        let silent = owners[1];
+        let many: Vec<_> = (1..=100).map(|n| large(n, 1)).collect();
+        store_on(&mut cluster, &client, "db", silent, &many).await;
+        cluster.isolate(silent);
+        sleep(Duration::from_secs(10)).await;
+        end_group_without(&mut cluster, "db", silent).await;
+        client.admin().wish(Wish::Drain { node: silent, leave: true }).await.unwrap();
+
+        // Each row takes a write of its own, so the shards would move sooner than the rows.
+        for node in cluster.ids() {
+            cluster.spoil_disk(node, DiskFault::SlowSyncs(Duration::from_millis(150)));
+        }
+        cluster.rejoin(silent);
+        let is_member = || client.map().node(silent).unwrap().is_member();
+        wait_for("the leave", 2 * CONVERGENCE, async || {
+            if is_member() { Err("it is a member".to_owned()) } else { Ok(()) }
+        })
+        .await;
+        cluster.stop(silent).await;
+        assert_eq!(export(&client, "db", None).await.unwrap().lines().count(), many.len() + 1);
         cluster.finish().await;
     });
 }
