@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::{Client, ClientConfig, Level, WriteOptions};
+use quorate_node::disk::Disk;
 use quorate_protocol::{
     change::{Change, Consent},
     id::{NodeId, ShardId, Version},
@@ -42,6 +43,11 @@ fn tiny_segments(nodes: u64) -> Plan {
 /// Ends a database's group after its first point. It answers for a node that is down, as the leader
 /// does if the group fills a disk.
 async fn end_group_without(cluster: &mut Cluster, database: &str, silent: NodeId) {
+    assert_eq!(truncate_without(cluster, database, silent).await, EPOCH + 1);
+}
+
+/// Tries the same as [`end_group_without`], and returns the end that the group has afterwards.
+async fn truncate_without(cluster: &mut Cluster, database: &str, silent: NodeId) -> i64 {
     let credentials = cluster.node_credentials("n1");
     let node = cluster.client_as(credentials, ClientConfig::default()).await.unwrap();
     let group = || {
@@ -57,8 +63,10 @@ async fn end_group_without(cluster: &mut Cluster, database: &str, silent: NodeId
     let truncation = closing.closing().unwrap().index;
     let groups = vec![Consent { group: closing.id, truncation, highest: None }];
     node.admin().change_metadata(Change::ConsentGroups { node: silent, groups }).await.unwrap();
-    wait_until("the group's new end", async || group().unwrap().end == at).await;
+    wait_until("the end of the truncation", async || group().unwrap().closing().is_none()).await;
+    let end = group().unwrap().end;
     node.close().await;
+    end
 }
 
 fn fill_journals(cluster: &Cluster, nodes: [NodeId; 2]) {
@@ -288,6 +296,69 @@ fn a_quarantined_hint_keeps_its_time_in_the_group() {
         let group = || client.map().policies().next().unwrap().group_at(EPOCH).cloned().unwrap();
         wait_until("the group's new end", async || group().closing().is_none()).await;
         assert_eq!(group().end, sample(1, 1).time() + 1);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_hint_that_is_renewed_while_no_node_takes_it_does_not_count_as_handed_on() {
+    simulated(async {
+        let plan = Plan::of(3).configured(|_, config| {
+            config.handoff.max_age_seconds = 2;
+            config.expiry_s = 1;
+        });
+        let mut cluster = Cluster::simulated_with(plan, 150).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 2).await;
+        let all = WriteOptions::at(Level::All);
+        write(&client, "db", &[sample(0, 0)], &all, &Ledger::new()).await.unwrap();
+
+        // Both owners are down, so the hint may be the only copy, and does not expire.
+        let map = client.map();
+        let (request, batch) = raw::encode(&map, "db", &[sample(0, 8)], Version(1));
+        let owners = &map.shard(request.shard).unwrap().shard.owners;
+        let holder = cluster.ids().into_iter().find(|node| !owners.contains(node)).unwrap();
+        for owner in owners {
+            cluster.stop(*owner).await;
+        }
+        let writer = Raw::new(cluster.client_env(), cluster.client_credentials("writer"));
+        let hint = Write { store: false, hint_for: vec![owners[0]], ..request };
+        let hinted = raw::send(&writer.connect(&map, holder).await, &hint, &batch).await;
+        assert_eq!(hinted.hints[0].answer.error, None);
+
+        // Each renewal gives the hint a sequence beyond those that the running pass looks at.
+        let handed = client.admin().transfer_hints(holder, Duration::from_secs(15)).await.unwrap();
+        assert_eq!((handed.moved, handed.pending), (0, 1));
+        let queued = total(&queues(&client, &[holder]).await.unwrap());
+        assert!(queued.accepted > 2, "the hint was not renewed twice: {queued:?}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_group_keeps_its_end_while_a_node_cannot_read_its_hints() {
+    simulated(async {
+        let plan = Plan::of(3).configured(|_, config| config.handoff.segment_bytes = 1);
+        let (mut cluster, client) = only_copy_on_holder(plan, 151).await;
+
+        // A second hint begins another segment, so the file of the first is no longer open.
+        let map = client.map();
+        let mut parts =
+            (1..100).map(|writer| raw::encode(&map, "db", &[sample(writer, 0)], Version(1)));
+        let owners = |shard| &map.shard(shard).unwrap().shard.owners;
+        let (request, batch) =
+            parts.find(|(part, _)| owners(part.shard).contains(&TARGET)).unwrap();
+        let writer = Raw::new(cluster.client_env(), cluster.client_credentials("writer"));
+        raw::hint_only_copy(&writer.connect(&map, HOLDER).await, TARGET, request, batch).await;
+        let disk = cluster.memory(HOLDER);
+        for path in disk.paths() {
+            if path.to_string_lossy().contains(&format!("{HANDOFF}{TARGET}/")) {
+                disk.remove(&path).unwrap();
+            }
+        }
+
+        let end = client.map().policies().next().unwrap().group_at(EPOCH).unwrap().end;
+        assert_eq!(truncate_without(&mut cluster, "db", TARGET).await, end);
         cluster.finish().await;
     });
 }

@@ -20,7 +20,7 @@ use quorate_protocol::{
 };
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, host},
-    disk::Keep,
+    disk::{HANDOFF, Keep},
     history::Ledger,
     limit::{real, simulated, soak_or},
     load::{EPOCH, Writer, sample, write},
@@ -29,7 +29,7 @@ use quorate_tests::harness::{
         wait_for, wait_healthy, wait_until,
     },
     process::Processes,
-    raw::{Raw, encode, send},
+    raw::{Raw, encode, hint_only_copy, refusal_of, send},
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -139,7 +139,76 @@ fn a_node_that_leaves_hands_on_its_marks_for_an_owner_that_is_down() {
         cluster.retire(FOUR).await;
         let mut marks = client.marks(ONE, TIME_LIMIT).await.unwrap();
         marks.extend(client.marks(TWO, TIME_LIMIT).await.unwrap());
+
+        // The re-replication marks that owner too, but for all times of the group.
+        marks.retain(|mark| (mark.from, mark.to) == (EPOCH, EPOCH));
         assert!(marks.iter().any(|mark| (mark.shard, mark.owner) == (shard, THREE)), "{marks:?}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_node_stays_while_no_other_takes_its_hint_or_its_mark() {
+    for has_hint in [true, false] {
+        simulated(async move {
+            let plan = Plan::of(4).configured(|_, config| config.leaving.hand_on_ms = 500);
+            let mut cluster = Cluster::simulated_with(plan, 527).await;
+            let client = cluster.client().await;
+            create_database(&client, "db", 4).await;
+            let all = WriteOptions::at(Level::All);
+            write(&client, "db", &[sample(0, 0)], &all, &Ledger::new()).await.unwrap();
+            cluster.stop(THREE).await;
+            cluster.wait_up(&client, &[ONE, TWO, FOUR]).await;
+
+            let map = client.map();
+            let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
+            let connection = raw.connect(&map, FOUR).await;
+            let (request, batch) = encode(&map, "db", &[sample(0, 8)], Version(1));
+            if has_hint {
+                hint_only_copy(&connection, THREE, request, batch).await;
+            } else {
+                let mark = Mark { shard: request.shard, owner: THREE, from: EPOCH, to: EPOCH };
+                let marked = connection.request(&mark, Bytes::new(), Instant::now() + TIME_LIMIT);
+                assert_eq!(marked.await.unwrap().0.answer.error, None);
+            }
+
+            for node in [ONE, TWO] {
+                cluster.disk(node).only(HANDOFF);
+                cluster.disk(node).set_room(Some(0));
+            }
+            client.change(Change::LeaveNode { node: FOUR }).await.unwrap();
+            let left = timeout(Duration::from_secs(5), cluster.node(FOUR).left()).await;
+            assert!(left.is_err(), "the node has left; it had a hint: {has_hint}");
+
+            for node in [ONE, TWO] {
+                cluster.disk(node).set_room(None);
+            }
+            cluster.retire(FOUR).await;
+            cluster.finish().await;
+        });
+    }
+}
+
+#[test]
+fn a_leave_does_not_rely_on_the_copying_for_an_earlier_attempt() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 528).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 2).await;
+        let all = WriteOptions::at(Level::All);
+        write(&client, "db", &[sample(0, 0)], &all, &Ledger::new()).await.unwrap();
+
+        // The copying outlasts this request, so no request collects its result.
+        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
+        let connection = raw.connect(&client.map(), ONE).await;
+        let leave = Change::LeaveNode { node: THREE };
+        let refusal = refusal_of(&connection, &leave, 1).await;
+        assert!(refusal.contains("still copying"), "{refusal}");
+        sleep(Duration::from_secs(35)).await;
+
+        cluster.stop(TWO).await;
+        let refusal = refusal_of(&connection, &leave, 20_000).await;
+        assert!(refusal.contains("none of its other replicas is up"), "{refusal}");
         cluster.finish().await;
     });
 }

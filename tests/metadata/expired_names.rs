@@ -4,7 +4,7 @@
 //! Invariant: each test reads its points back through the map, so a value under an id that is not
 //! listed fails it.
 
-use std::{sync::Arc, time::Duration};
+use std::{fs, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
@@ -23,6 +23,7 @@ use quorate_protocol::{
 };
 use quorate_tests::harness::{
     cluster::{Cluster, DiskFault, Plan, host},
+    disk::JOURNAL,
     limit::simulated,
     load::EPOCH,
     observe::{
@@ -116,6 +117,17 @@ impl Scene {
         let request = Deliver { meta_index, deadline_ms, items };
         let (answer, _) = to.request(&request, bytes, Instant::now() + TIME_LIMIT).await.unwrap();
         assert_eq!(answer.answers[0].error, None);
+    }
+
+    /// Asks the only node which fields it has no value of, and returns its refusal.
+    async fn refused_search(&mut self) -> Code {
+        let map = self.client.map();
+        let node = self.member().connect(&map, NodeId(1)).await;
+        let policy = map.databases[0].default_policy;
+        let request = SearchFields { meta_index: map.index, policy };
+        let asked = postcard::to_allocvec(&vec![id(&map, "live")]).unwrap();
+        let answer = node.exchange(&request, asked.into(), Instant::now() + TIME_LIMIT, 1 << 20);
+        answer.await.unwrap_err().code()
     }
 
     /// A way to the nodes with the rights of a member.
@@ -222,6 +234,37 @@ fn names_stay_while_a_member_is_down_or_of_an_earlier_version() {
         scene.cluster.restart(ids[2]).await;
         scene.wait_names(&all.replace("gone ", "")).await;
         scene.assert_stored(&spread).await;
+        scene.cluster.finish().await;
+    });
+}
+
+#[test]
+fn no_name_counts_as_unused_after_a_failed_sync_of_the_journal() {
+    simulated(async {
+        let mut scene = Scene::start(1, 1, 3_600, &["refused"], 7310).await;
+        scene.cluster.disk(NodeId(1)).only(JOURNAL);
+        scene.cluster.disk(NodeId(1)).fail_sync(1);
+
+        // The next start may find this value, although no shard has it now.
+        assert!(scene.write(NodeId(1), "refused").await.is_some());
+        assert_eq!(scene.refused_search().await, Code::Poisoned);
+        scene.cluster.finish().await;
+    });
+}
+
+#[test]
+fn no_name_counts_as_unused_while_a_shard_lacks_points() {
+    simulated(async {
+        let mut scene = Scene::start(1, 1, 3_600, &[], 7311).await;
+        let node = NodeId(1);
+        let shard = scene.before.shards().next().unwrap().shard.id;
+        scene.cluster.node(node).fold().await;
+        scene.cluster.stop(node).await;
+        fs::remove_dir_all(scene.cluster.data(node).join(format!("shards/{shard}"))).unwrap();
+        scene.cluster.restart(node).await;
+        sleep(Duration::from_secs(5)).await;
+
+        assert_eq!(scene.refused_search().await, Code::NotReady);
         scene.cluster.finish().await;
     });
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use quorate_client::{
-    Client, Env, WriteOptions,
+    Client, ClientConfig, Env, WriteOptions,
     receipt::{CopyState, OwnerCopy},
 };
 use quorate_node::NodeConfig;
@@ -31,6 +31,7 @@ use quorate_tests::harness::{
         TIME_LIMIT, create_database, export, exports, leader, wait_drained, wait_for, wait_healthy,
     },
     process::Processes,
+    raw::{Raw, create_groups},
 };
 use tokio::{
     task::JoinHandle,
@@ -316,6 +317,40 @@ fn a_group_keeps_its_end_while_one_of_its_shards_cannot_be_read() {
         cluster.restart(node).await;
         cluster.wait_up(&client, &[node]).await;
         assert_eq!(truncated(&client, EPOCH).await[0].end, whole.end);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_group_ends_without_a_silent_node_only_on_a_full_disk_and_is_never_deleted_then() {
+    const LOW: u64 = 1 << 30;
+    const FULL: NodeId = NodeId(1);
+    const SILENT: NodeId = NodeId(3);
+    simulated(async {
+        let plan = Plan::of(3).configured(|_, config| config.low_space_bytes = LOW);
+        let mut cluster = Cluster::simulated_with(plan, 539).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 3).await;
+        let map = client.map();
+        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
+        create_groups(&raw.connect(&map, FULL).await, policy(&map).id, vec![EPOCH]).await;
+        let whole = policy(&client.current_map(TIME_LIMIT).await.unwrap()).groups[0].clone();
+
+        // The nodes that answer have no point, but the silent one may have some.
+        cluster.stop(SILENT).await;
+        let groups = truncated(&client, whole.start).await;
+        assert_eq!(groups.iter().map(|group| group.end).collect::<Vec<_>>(), [whole.end]);
+
+        cluster.disk(FULL).set_room(Some(LOW - 1));
+        sleep(Duration::from_secs(5)).await;
+        let credentials = cluster.node_credentials("n1");
+        let node = cluster.client_as(credentials, ClientConfig::default()).await.unwrap();
+        let is_full = Change::SetRoom { node: FULL, has_room: false };
+        node.admin().change_metadata(is_full).await.unwrap();
+        node.close().await;
+
+        let groups = truncated(&client, whole.start).await;
+        assert_eq!(groups.iter().map(|group| group.end).collect::<Vec<_>>(), [whole.start + 1]);
         cluster.finish().await;
     });
 }

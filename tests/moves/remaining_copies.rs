@@ -1,6 +1,8 @@
 //! Before a copy goes, the copies that stay are read. A damaged one is repaired from the others,
 //! and the change then ends.
 
+mod old_directories;
+
 use std::{fs, os::unix::fs::FileExt, time::Duration};
 
 use quorate_client::{Client, ClientConfig, RepairRange, WriteOptions};

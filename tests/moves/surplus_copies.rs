@@ -37,8 +37,21 @@ impl Scene {
 
     /// Both nodes have the `common` points. All points must be of one series.
     async fn with(seed: u64, ahead: Duration, common: &[Point], additional: &[Point]) -> Self {
+        let (mut scene, former) = Self::before_return(3, seed, ahead, common, additional).await;
+        scene.cluster.restart(former).await;
+        scene
+    }
+
+    /// As [`Self::with`], but the former owner is still down, and is returned too.
+    async fn before_return(
+        nodes: u64,
+        seed: u64,
+        ahead: Duration,
+        common: &[Point],
+        additional: &[Point],
+    ) -> (Self, NodeId) {
         // Anti-entropy would copy the point before the move.
-        let plan = Plan::of(3).configured(|_, config| config.compare_s = 0);
+        let plan = Plan::of(nodes).configured(|_, config| config.compare_s = 0);
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
         create_database(&client, "db", 2).await;
@@ -62,8 +75,7 @@ impl Scene {
         cluster.stop(former).await;
         let mut scene = Self { cluster, client, owner, points: common.len() + additional.len() };
         scene.take_away(shard, former).await;
-        scene.cluster.restart(former).await;
-        scene
+        (scene, former)
     }
 
     /// Takes a shard from an owner that is down.
@@ -136,5 +148,38 @@ fn a_surplus_copy_hands_over_one_point_among_many_that_the_owner_has() {
         let times = (0..1_500).map(|n| 2 * n).chain([1_000_000_000]);
         let common: Vec<_> = times.map(|n| large(n, 1)).collect();
         Scene::with(4814, Duration::ZERO, &common, &[large(777, 1)]).await.finish().await;
+    });
+}
+
+#[test]
+fn a_copy_is_not_surplus_by_a_map_from_before_the_start() {
+    simulated(async {
+        let (mut scene, former) =
+            Scene::before_return(4, 4815, Duration::ZERO, &[sample(0, 0)], &[sample(0, 8)]).await;
+        let Scene { cluster, client, owner, .. } = &mut scene;
+        let mut others = cluster.ids();
+        others.retain(|node| ![*owner, former].contains(node));
+
+        // The former owner learns of the move, and keeps its copy because the owner is down.
+        sleep(Duration::from_secs(5)).await;
+        cluster.stop(*owner).await;
+        cluster.restart(former).await;
+        sleep(Duration::from_secs(10)).await;
+        cluster.stop(former).await;
+        cluster.restart(*owner).await;
+        sleep(Duration::from_secs(10)).await;
+
+        // Without a majority, it cannot know whether it has become an owner again.
+        for node in &others {
+            cluster.stop(*node).await;
+        }
+        cluster.restart(former).await;
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(export(client, "db", Some(*owner)).await.unwrap().lines().count(), 1);
+
+        for node in others {
+            cluster.restart(node).await;
+        }
+        scene.finish().await;
     });
 }

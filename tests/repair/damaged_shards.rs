@@ -289,6 +289,32 @@ fn two_lost_directories_of_three_need_somebody_who_says_so() {
 }
 
 #[test]
+fn damaged_files_stay_in_place_while_those_of_the_other_owner_are_damaged_too() {
+    simulated(async {
+        let mut cluster = Cluster::simulated_with(plan(2), 5421).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 2).await;
+        write_some(&client, 1, &Ledger::new()).await;
+        sleep(JOURNAL_TRIM_TIME).await;
+        for node in [ONE, TWO] {
+            cluster.stop(node).await;
+            let file = directory(&cluster, &client, node).join("data.mdb");
+            fs::write(file, vec![0xa5; 64 << 10]).unwrap();
+        }
+
+        for node in [ONE, TWO] {
+            cluster.restart(node).await;
+        }
+        sleep(Duration::from_secs(15)).await;
+        for node in [ONE, TWO] {
+            assert!(!directory(&cluster, &client, node).with_extension("damaged").exists());
+            told(&client, node, "shards_stopped", true).await;
+        }
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn a_loss_is_reported_while_its_mark_cannot_be_written() {
     simulated(async {
         let mut cluster = Cluster::simulated_with(plan(1), 5420).await;

@@ -4,19 +4,29 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
+use bytes::Bytes;
 use quorate_client::{Client, WriteOptions};
 use quorate_node::disk::Disk;
-use quorate_protocol::{consistency::Level, id::NodeId, message::MarkInfo};
+use quorate_protocol::{
+    consistency::Level,
+    id::{NodeId, Version},
+    message::{Mark, MarkInfo},
+};
 use quorate_tests::harness::{
-    cluster::{Cluster, Plan},
+    cluster::{Cluster, Plan, host},
     disk::{HANDOFF, JOURNAL, MemoryDisk},
     history::Ledger,
     limit::simulated,
-    load::{sample, write},
-    observe::{TIME_LIMIT, create_database, queues, total, wait_for, wait_healthy},
+    load::{EPOCH, sample, write},
+    observe::{
+        TIME_LIMIT, create_database, export, queues, total, wait_for, wait_healthy, wait_until,
+    },
+    raw::{Raw, encode, send},
 };
+use tokio::time::{Instant, sleep};
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
@@ -217,6 +227,43 @@ fn hints_that_are_lost_are_marked_for_their_target() {
             if marks.is_empty() { Ok(()) } else { Err(format!("{marks:?}")) }
         })
         .await;
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_mark_stays_while_the_digests_of_the_owners_differ() {
+    simulated(async {
+        let plan = Plan::of(3).configured(|_, config| config.compare_s = 0);
+        let mut cluster = Cluster::simulated_with(plan, 393).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 2).await;
+        let all = WriteOptions::at(Level::All);
+        write(&client, "db", &[sample(0, 0)], &all, &Ledger::new()).await.unwrap();
+
+        // The node with the mark reaches both owners, but they cannot repair each other.
+        cluster.net().partition(host(TWO), host(THREE));
+        sleep(Duration::from_secs(15)).await;
+        let map = client.map();
+        let mut parts = (1..100).map(|writer| encode(&map, "db", &[sample(writer, 0)], Version(1)));
+        let owners = |shard| &map.shard(shard).unwrap().shard.owners;
+        let (request, batch) = parts.find(|(part, _)| !owners(part.shard).contains(&ONE)).unwrap();
+        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
+        let written = send(&raw.connect(&map, TWO).await, &request, &batch).await;
+        assert_eq!(written.copy.unwrap().error, None);
+
+        let mark = Mark { shard: request.shard, owner: THREE, from: EPOCH, to: EPOCH };
+        let holder = raw.connect(&map, ONE).await;
+        holder.request(&mark, Bytes::new(), Instant::now() + TIME_LIMIT).await.unwrap();
+        let marks = async || client.marks(ONE, TIME_LIMIT).await.unwrap().len();
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(marks().await, 1);
+
+        let points = async || export(&client, "db", Some(THREE)).await.unwrap().lines().count();
+        let before = points().await;
+        cluster.net().heal_all();
+        wait_until("the end of the mark", async || marks().await == 0).await;
+        assert_eq!(points().await, before + 1);
         cluster.finish().await;
     });
 }

@@ -221,6 +221,32 @@ fn a_leader_a_month_ahead_deletes_nothing_live() {
 }
 
 #[test]
+fn clocks_that_were_corrected_since_their_last_reading_delete_nothing() {
+    const HOUR: u64 = 3_600_000_000_000;
+    const CHECK: Duration = Duration::from_secs(20);
+    simulated(async {
+        let plan = Plan::of(3).configured(|_, config| {
+            config.retention_check_s = CHECK.as_secs();
+            config.clock_check_s = 3_600;
+        });
+        let mut cluster = Cluster::simulated_with(plan, 3620).await;
+        let client = cluster.client().await;
+        let name = "default".to_owned();
+        let policy = PolicySpec { name, duration: 2 * HOUR, group_duration: HOUR, replication: 3 };
+        client.change(Change::CreateDatabase { name: "db".to_owned(), policy }).await.unwrap();
+        put(&client, 1, Level::All).await;
+
+        // The nodes read and believe the wrong clocks between two checks of the retention.
+        cluster.set_all_clocks(5 * 3_600 * SECOND);
+        cluster.confirm_time().await;
+        cluster.set_all_clocks(0);
+        sleep(CHECK).await;
+        assert_eq!(wins(&client).await, "v=1i");
+        cluster.finish().await;
+    });
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_later_write_wins_behind_a_fast_clock() {
     simulated(async {

@@ -20,7 +20,7 @@ use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
     id::{NodeId, Sequence},
-    message::{Deliver, HandOn, HandedOn, HintItem, Mark, Request, Write},
+    message::{Answer, Deliver, HandOn, HandedOn, HintItem, Mark, Request, Write},
 };
 use quorate_transport::connection::{Connection, RequestError};
 use tokio::{
@@ -248,16 +248,14 @@ impl HintHandover {
             // The cast is safe, because a record is smaller than a frame.
             items: vec![HintItem { shard, length: batch.bytes().len() as u32 }],
         };
-        let Some(Ok(delivered)) = self.ask(owner, &deliver, batch.bytes().clone()).await else {
-            return false;
-        };
-        if delivered.answers.first().is_none_or(|answer| answer.error.is_some()) {
+        let delivered = self.ask(owner, &deliver, batch.bytes().clone()).await;
+        if !is_confirmed(delivered, |delivered| delivered.answers.first().copied()) {
             return false;
         }
 
         let mark = Mark { shard, owner: target, from: header.min_time, to: header.max_time };
         let marked = self.ask(owner, &mark, Bytes::new()).await;
-        matches!(marked, Some(Ok(marked)) if marked.answer.error.is_none())
+        is_confirmed(marked, |marked| Some(marked.answer))
     }
 
     /// Sends a request. Returns `None` if the node withdraws before it answers.
@@ -272,6 +270,15 @@ impl HintHandover {
             self.cx().unless_peer_is(PeerCondition::Withdrawn, node.node(), answer).await?;
         Some(answer.map(|(reply, _)| reply))
     }
+}
+
+/// Whether a node has replied, and its reply has an answer without an error.
+fn is_confirmed<R>(
+    reply: Option<Result<R, RequestError>>,
+    answer_of: impl FnOnce(R) -> Option<Answer>,
+) -> bool {
+    let answer = reply.and_then(Result::ok).and_then(answer_of);
+    answer.is_some_and(|answer| answer.error.is_none())
 }
 
 /// The outcome of an offer whose whole request has failed.
@@ -331,5 +338,17 @@ mod tests {
             assert_eq!(is_dropped(outcome_of_answer(Some(code))), is_gone, "{code:?}");
             assert!(!is_dropped(outcome_of_failure(code)), "{code:?}");
         }
+    }
+
+    #[test]
+    fn only_an_answer_without_an_error_confirms_that_an_owner_has_stored_something() {
+        let answer = |error| Some(Answer { error, sequence: Sequence(1), retry_after_ms: 0 });
+        let confirms = |reply| is_confirmed(reply, |answer| answer);
+        assert!(confirms(Some(Ok(answer(None)))));
+
+        assert!(!confirms(Some(Ok(answer(Some(Code::DiskFull))))));
+        assert!(!confirms(Some(Ok(None))), "the reply has no answer");
+        assert!(!confirms(Some(Err(RequestError::Deadline))));
+        assert!(!confirms(None), "the node has withdrawn");
     }
 }

@@ -23,8 +23,18 @@ pub(crate) fn needed_to_end(
     group: &Group,
     silent: &[NodeId],
 ) -> Option<NodeId> {
+    needed_among(map, group, silent, |minor| cx.meta.all_speak(map, minor))
+}
+
+/// As [`needed_to_end`]. `all_speak` says whether every member has a minor version.
+fn needed_among(
+    map: &ClusterMap,
+    group: &Group,
+    silent: &[NodeId],
+    all_speak: impl FnOnce(u16) -> bool,
+) -> Option<NodeId> {
     let mut owners = group.shards.iter().flat_map(|shard| &shard.owners);
-    if !owners.any(|owner| map.is_nearly_full(*owner)) || !cx.meta.all_speak(map, STRAYS_MINOR) {
+    if !owners.any(|owner| map.is_nearly_full(*owner)) || !all_speak(STRAYS_MINOR) {
         return silent.iter().copied().min();
     }
     let needed = |shard: &Shard| {
@@ -35,4 +45,52 @@ pub(crate) fn needed_to_end(
         silent_owners.first().copied().or(former).filter(|_| !map.is_enough(shard, &heard))
     };
     group.shards.iter().find_map(needed)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate_protocol::map::{MoveStep, NotWhole};
+
+    use super::*;
+    use crate::routing::testing::{SHARD, map_of_owners, move_at};
+
+    const FULL: NodeId = NodeId(1);
+    const THREE_OWNERS: [NodeId; 3] = [FULL, NodeId(2), NodeId(3)];
+
+    fn nearly_full(owners: &[NodeId]) -> ClusterMap {
+        let mut map = map_of_owners(owners);
+        Arc::make_mut(&mut map.wishes).nearly_full.push(FULL);
+        map
+    }
+
+    /// The needed node, if the oldest member has this minor version.
+    fn needed(map: &ClusterMap, silent: &[u64], oldest: u16) -> Option<u64> {
+        let group = map.shard(SHARD).unwrap().group;
+        let silent: Vec<_> = silent.iter().copied().map(NodeId).collect();
+        needed_among(map, group, &silent, |minor| minor <= oldest).map(|node| node.0)
+    }
+
+    #[test]
+    fn a_group_ends_without_a_member_only_on_a_full_disk_and_if_that_member_can_move_strays() {
+        let full = nearly_full(&THREE_OWNERS);
+        assert_eq!(needed(&full, &[3, 4], 4), None);
+
+        assert_eq!(needed(&full, &[3, 4], 3), Some(3));
+        assert_eq!(needed(&map_of_owners(&THREE_OWNERS), &[4], 4), Some(4));
+    }
+
+    #[test]
+    fn the_owners_that_answer_must_know_every_write_at_quorum() {
+        assert_eq!(needed(&nearly_full(&THREE_OWNERS), &[2, 3], 4), Some(2));
+
+        // The only intact owner is not enough, so the former owner would have to stand in.
+        let mut releasing = nearly_full(&THREE_OWNERS[..2]);
+        releasing.moves.push(move_at(MoveStep::Releasing, NodeId(3), NodeId(2)).into());
+        assert_eq!(needed(&releasing, &[3], 4), None);
+        let not_whole = NotWhole { shard: SHARD, lacking: vec![NodeId(2)], gone: 1 };
+        releasing.not_whole.push(not_whole.into());
+        assert_eq!(needed(&releasing, &[3], 4), Some(3));
+    }
 }

@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_protocol::{
     code::Code,
-    id::ShardId,
+    id::{NodeId, ShardId},
     message::{Failure, Notice},
     shell,
     text::counted,
@@ -22,6 +22,7 @@ use crate::{
     losses::{Owner, Range},
     marks::{Mark, MarkReason},
     notice::notice,
+    routing::RoutingSnapshot,
 };
 
 /// Pause after a mark could not be written.
@@ -76,7 +77,8 @@ async fn mark_loss(
     shard: Option<ShardId>,
     range: Range,
 ) -> MarkingOutcome {
-    let Some(marks) = marks_for(repairs, who, shard, range) else { return MarkingOutcome::Unknown };
+    let marks = marks_for(&repairs.cx.routing.current(), repairs.cx.node, who, shard, range);
+    let Some(marks) = marks else { return MarkingOutcome::Unknown };
     // If the data directory is gone, its files may still come back, and a mark would then be wrong.
     if !marks.is_empty() && repairs.replicas.data.is_gone().await {
         return MarkingOutcome::Failed;
@@ -96,19 +98,19 @@ async fn mark_loss(
     MarkingOutcome::Done
 }
 
-/// The marks that a loss needs. Returns `None` if the map cannot tell yet.
+/// The marks that a loss on `node` needs. Returns `None` if the map cannot tell yet.
 fn marks_for(
-    repairs: &RepairService,
+    snapshot: &RoutingSnapshot,
+    node: NodeId,
     who: Owner,
     shard: Option<ShardId>,
     range: Range,
 ) -> Option<Vec<Mark>> {
-    let snapshot = repairs.cx.routing.current();
     // A node that rebuilds its metadata sees maps from before it joined.
-    snapshot.map.node(repairs.cx.node)?;
+    snapshot.map.node(node)?;
     let owner = match who {
-        Owner::Here => repairs.cx.node,
-        Owner::At(node) => node,
+        Owner::Here => node,
+        Owner::At(target) => target,
     };
 
     let shards = match shard {
@@ -142,8 +144,9 @@ impl RepairService {
         }
         let mut marks = self.marks.list();
         let mut known: BTreeSet<_> = marks.iter().map(Mark::key).collect();
+        let snapshot = self.cx.routing.current();
         for ((who, shard), range) in waiting {
-            let needed = marks_for(self, who, shard, range).unwrap_or_default();
+            let needed = marks_for(&snapshot, self.cx.node, who, shard, range).unwrap_or_default();
             marks.extend(needed.into_iter().filter(|mark| known.insert(mark.key())));
         }
         marks
@@ -253,5 +256,26 @@ impl RepairService {
             String::new()
         };
         Some(notice("shards_stopped", true, format!("{first}{others}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::routing::testing::{SHARD, map_of_owners, snapshot_of};
+
+    #[test]
+    fn a_loss_waits_for_a_map_that_knows_this_node_and_the_shard() {
+        for (case, node, shard, marks) in [
+            ("an owned shard", 1, Some(SHARD.0), Some(1)),
+            ("any shard", 1, None, Some(1)),
+            ("a dropped shard", 1, Some(SHARD.0 - 1), Some(0)),
+            ("a shard of a later map", 1, Some(SHARD.0 + 1), None),
+            ("a map from before the join", 5, None, None),
+        ] {
+            let snapshot = snapshot_of(map_of_owners(&[NodeId(1)]), NodeId(node));
+            let needed = marks_for(&snapshot, NodeId(node), Owner::Here, shard.map(ShardId), None);
+            assert_eq!(needed.map(|needed| needed.len()), marks, "{case}");
+        }
     }
 }

@@ -42,6 +42,7 @@ use super::{
 use crate::{
     context::{NodeContext, peer_health::PeerCondition},
     marks::{Mark, MarkReason, SeenMark},
+    routing::RoutingSnapshot,
 };
 
 /// How often the node checks whether it can work on a mark.
@@ -70,7 +71,7 @@ struct MarkAttempt {
 }
 
 /// How an attempt has ended.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MarkAttemptOutcome {
     /// The mark may end.
     Settled,
@@ -274,20 +275,13 @@ async fn repair_until_agreed(
     since: Version,
 ) -> MarkAttemptOutcome {
     let snapshot = repairs.cx.routing.current();
-    // A node that rebuilds its metadata sees maps from before it joined.
-    if snapshot.map.node(repairs.cx.node).is_none() {
-        return MarkAttemptOutcome::Unsettled;
-    }
-    let Some(place) = snapshot.shard(mark.shard) else {
-        let is_gone = mark.shard.0 < snapshot.map.next.shard;
-        return if is_gone { MarkAttemptOutcome::Settled } else { MarkAttemptOutcome::Unsettled };
+    let owners = match owners_to_compare(&snapshot, repairs.cx.node, mark) {
+        Ok(owners) => owners,
+        Err(outcome) => return outcome,
     };
-    if !place.owners.contains(&mark.owner) {
-        return MarkAttemptOutcome::Settled;
-    }
 
     let up = up(&repairs.cx, mark.shard);
-    if place.owners.len() < 2 || !up.contains(&mark.owner) {
+    if owners.len() < 2 || !up.contains(&mark.owner) {
         return MarkAttemptOutcome::Unsettled;
     }
 
@@ -309,11 +303,29 @@ async fn repair_until_agreed(
                 tracing::debug!(shard = %mark.shard, %owner, %why, "cannot repair a replica");
             }
         }
-        if !waits && agree(repairs, mark, &place.owners, since).await {
+        if !waits && agree(repairs, mark, owners, since).await {
             return MarkAttemptOutcome::Settled;
         }
     }
     MarkAttemptOutcome::Unsettled
+}
+
+/// The owners of a marked shard, or the outcome if the map of `node` alone decides it.
+fn owners_to_compare<'a>(
+    snapshot: &'a RoutingSnapshot,
+    node: NodeId,
+    mark: &Mark,
+) -> Result<&'a [NodeId], MarkAttemptOutcome> {
+    // A node that rebuilds its metadata sees maps from before it joined.
+    if snapshot.map.node(node).is_none() {
+        return Err(MarkAttemptOutcome::Unsettled);
+    }
+    match snapshot.shard(mark.shard) {
+        Some(place) if place.owners.contains(&mark.owner) => Ok(&place.owners),
+        None if mark.shard.0 >= snapshot.map.next.shard => Err(MarkAttemptOutcome::Unsettled),
+        // The shard is gone, or the marked node no longer owns it.
+        _ => Err(MarkAttemptOutcome::Settled),
+    }
 }
 
 fn is_busy(error: &ReconcileError) -> bool {
@@ -391,6 +403,7 @@ async fn repair(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::routing::testing::{SHARD, map_of_owners, snapshot_of};
 
     #[test]
     fn a_mark_is_not_over_because_one_peer_does_not_know_its_owner_yet() {
@@ -412,6 +425,26 @@ mod tests {
         for code in Code::ALL.iter().copied().chain([Code::Unknown(999)]) {
             let is_needless = matches!(code, Code::ShardGone | Code::NotOwner);
             assert_eq!(may_drop_mark(&[Some(code)]), is_needless, "{code:?}");
+        }
+    }
+
+    #[test]
+    fn a_map_ends_a_mark_only_if_it_knows_this_node_and_has_known_the_shard() {
+        use MarkAttemptOutcome::{Settled, Unsettled};
+
+        let owners = [NodeId(1), NodeId(2)];
+        for (case, node, shard, owner, expected) in [
+            ("an owner", 3, SHARD.0, 1, Ok(&owners[..])),
+            ("a former owner", 3, SHARD.0, 4, Err(Settled)),
+            ("a dropped shard", 3, SHARD.0 - 1, 1, Err(Settled)),
+            ("a shard of a later map", 3, SHARD.0 + 1, 1, Err(Unsettled)),
+            ("a map from before the join", 5, SHARD.0, 5, Err(Unsettled)),
+        ] {
+            let snapshot = snapshot_of(map_of_owners(&owners), NodeId(node));
+            let shard = ShardId(shard);
+            let reason = MarkReason::Damaged;
+            let mark = Mark { shard, owner: NodeId(owner), reason, from: 0, to: 9 };
+            assert_eq!(owners_to_compare(&snapshot, NodeId(node), &mark), expected, "{case}");
         }
     }
 }

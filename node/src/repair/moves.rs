@@ -198,13 +198,14 @@ async fn attempt(repairs: &Arc<RepairService>, known: Move) -> ShardId {
 
 /// Returns when a move is past its first step, or was cancelled.
 async fn ended(repairs: &RepairService, known: &Move) {
-    let is_filling = || {
-        let snapshot = repairs.cx.routing.current();
-        let now = snapshot.map.move_at(known.shard, MoveStep::Filling);
-        now.is_some_and(|now| (now.to, now.since_ns) == (known.to, known.since_ns))
-    };
     let mut maps = repairs.cx.routing.changes();
-    while is_filling() && maps.changed().await.is_ok() {}
+    while is_filling(&repairs.cx.routing.current().map, known) && maps.changed().await.is_ok() {}
+}
+
+/// Whether a move is still in its first step, in which its new copy counts for nothing.
+fn is_filling(map: &ClusterMap, known: &Move) -> bool {
+    let now = map.move_at(known.shard, MoveStep::Filling);
+    now.is_some_and(|now| (now.to, now.since_ns) == (known.to, known.since_ns))
 }
 
 /// Fills the shard, and asks to count for its quorums. An error says what the move is waiting for.
@@ -215,10 +216,11 @@ async fn advance(repairs: &Arc<RepairService>, known: &Move) -> Result<(), Strin
     if repairs.shards.lacks(known.shard) {
         // The owners have everything, so a copy that has lost data simply begins again.
         let cx = Arc::clone(&repairs.cx);
-        let shard = known.shard;
+        let begun = *known;
         let last = repairs.shards.last_record(known.shard);
-        let is_filling = move || cx.routing.current().map.filling(shard) == Some(cx.node);
-        repairs.shards.forget(shard, last, is_filling).await.map_err(|error| error.to_string())?;
+        let is_unwanted = move || is_filling(&cx.routing.current().map, &begun);
+        let forgotten = repairs.shards.forget(known.shard, last, is_unwanted).await;
+        forgotten.map_err(|error| error.to_string())?;
         repairs.incoming_moves.with(known, |incoming| incoming.filled = None);
     }
 
@@ -376,5 +378,27 @@ fn check_owners(
     match silent.first().filter(|_| !are_enough) {
         Some(owner) => Err(format!("node {} does not answer", map.name_of(*owner))),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::routing::testing::{map_of_owners, move_at};
+
+    #[test]
+    fn a_new_copy_may_begin_again_only_while_its_own_move_is_filling() {
+        let known = move_at(MoveStep::Filling, NodeId(1), NodeId(2));
+        for (now, expected) in [
+            (Some(known), true),
+            (Some(Move { step: MoveStep::Counting, ..known }), false),
+            (Some(Move { to: Some(NodeId(3)), ..known }), false),
+            (Some(Move { since_ns: known.since_ns + 1, ..known }), false),
+            (None, false),
+        ] {
+            let moves = now.into_iter().map(Arc::new).collect();
+            let map = ClusterMap { moves, ..map_of_owners(&[NodeId(1)]) };
+            assert_eq!(is_filling(&map, &known), expected, "{now:?}");
+        }
     }
 }

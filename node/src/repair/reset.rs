@@ -24,6 +24,7 @@ use crate::{
     context::NodeContext,
     marks::{Mark, MarkReason, SeenMark},
     notice::notice,
+    routing::RoutingSnapshot,
 };
 
 /// How often the node checks whether the other owners are up, and whether the moved files still
@@ -142,6 +143,14 @@ async fn has_readable_other_copy(cx: &NodeContext, shard: ShardId) -> bool {
     can_read
 }
 
+/// Whether a mark is about damage to the copy that `node` owns, and covers all of its times.
+fn covers_own_copy(snapshot: &RoutingSnapshot, node: NodeId, mark: &Mark) -> bool {
+    let Some(place) = snapshot.shard(mark.shard) else { return false };
+    let is_all = mark.from <= place.start && place.end - 1 <= mark.to;
+    let is_own = mark.owner == node && place.owners.contains(&node);
+    is_own && is_all && mark.reason == MarkReason::Damaged
+}
+
 impl RepairService {
     /// Refuses a read of a shard that was reset, until it is refilled or its loss is accepted.
     pub(crate) fn check_readable(&self, shard: ShardId, owners: &[NodeId]) -> Result<(), Failure> {
@@ -170,11 +179,7 @@ impl RepairService {
     /// Handles the end of a repair mark. If the mark covered this node's whole copy, the shard is
     /// refilled.
     pub(super) async fn mark_ended(&self, mark: &Mark) {
-        let snapshot = self.cx.routing.current();
-        let Some(place) = snapshot.shard(mark.shard) else { return };
-        let is_all = mark.from <= place.start && place.end - 1 <= mark.to;
-        let is_own = mark.owner == self.cx.node && place.owners.contains(&self.cx.node);
-        if !is_own || !is_all || mark.reason != MarkReason::Damaged {
+        if !covers_own_copy(&self.cx.routing.current(), self.cx.node, mark) {
             return;
         }
         self.forget_lost_records(mark.shard).await;
@@ -244,5 +249,32 @@ impl RepairService {
             path.display()
         );
         Some(notice("damaged_aside", false, detail))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::routing::testing::{SHARD, map_of_owners, snapshot_of};
+
+    #[test]
+    fn only_the_end_of_a_mark_for_damage_to_the_whole_own_copy_refills_a_shard() {
+        let here = NodeId(1);
+        let other = NodeId(2);
+        let snapshot = snapshot_of(map_of_owners(&[here, other]), here);
+        let whole = Mark { shard: SHARD, owner: here, reason: MarkReason::Damaged, from: 0, to: 9 };
+        assert!(covers_own_copy(&snapshot, here, &whole));
+
+        for mark in [
+            Mark { from: 1, ..whole },
+            Mark { to: 8, ..whole },
+            Mark { owner: other, ..whole },
+            Mark { reason: MarkReason::Asked, ..whole },
+        ] {
+            assert!(!covers_own_copy(&snapshot, here, &mark), "{mark:?}");
+        }
+
+        let moved = snapshot_of(map_of_owners(&[other]), here);
+        assert!(!covers_own_copy(&moved, here, &whole), "a former owner was not compared");
     }
 }

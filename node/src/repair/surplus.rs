@@ -65,7 +65,7 @@ pub(crate) async fn run(repairs: Arc<RepairService>) {
     loop {
         maps.borrow_and_update();
         let mut surplus = repairs.shards.shards();
-        surplus.retain(|shard| is_surplus(&repairs.cx, *shard));
+        surplus.retain(|shard| is_surplus(&repairs.cx.routing.current(), repairs.cx.node, *shard));
         metrics::gauge!("quorate_moves_surplus_shards").set(surplus.len() as f64);
         pauses.retain(|shard, _| surplus.binary_search(shard).is_ok());
         repairs.kept.0.locked().retain(|shard, _| pauses.contains_key(shard));
@@ -93,11 +93,17 @@ pub(crate) async fn run(repairs: Arc<RepairService>) {
 }
 
 /// Whether the shard is live, and this member neither owns it nor takes part in its move.
-fn is_surplus(cx: &NodeContext, shard: ShardId) -> bool {
-    let snapshot = cx.routing.current();
+fn is_surplus(snapshot: &RoutingSnapshot, node: NodeId, shard: ShardId) -> bool {
     snapshot.shard(shard).is_some()
-        && !snapshot.holds(shard, cx.node)
-        && snapshot.map.node(cx.node).is_some_and(Node::is_member)
+        && !snapshot.holds(shard, node)
+        && snapshot.map.node(node).is_some_and(Node::is_member)
+}
+
+/// Whether a copy may go whose rows before `end` were pushed. The map may have changed during the
+/// push.
+fn may_delete(snapshot: &RoutingSnapshot, node: NodeId, shard: ShardId, end: i64) -> bool {
+    let has_same_end = snapshot.shard(shard).is_some_and(|place| place.end == end);
+    has_same_end && is_surplus(snapshot, node, shard)
 }
 
 /// Proposes a no-op, and waits for its map. That map includes every command that was committed
@@ -110,17 +116,24 @@ async fn catch_up(cx: &NodeContext) -> bool {
     }
 }
 
-/// Whether the copy may be offered to the owners: all of them are up, and none is being refilled or
-/// restored.
+/// Whether the copy may be offered to the owners.
 fn may_offer(repairs: &RepairService, shard: ShardId) -> bool {
     let snapshot = repairs.cx.routing.current();
-    let is_ready = |owner| repairs.cx.is_up(owner) && !snapshot.map.is_lacking(shard, owner);
-    is_surplus(&repairs.cx, shard)
+    is_surplus(&snapshot, repairs.cx.node, shard)
         && !repairs.membership.freshness.is_old()
-        && snapshot.shard(shard).is_some_and(|place| {
-            place.owners.iter().copied().all(is_ready)
-                && !is_restoring(&snapshot.map, place.database)
-        })
+        && are_owners_ready(&snapshot, shard, |owner| repairs.cx.is_up(owner))
+}
+
+/// Whether all owners are up, and none is being refilled or restored.
+fn are_owners_ready(
+    snapshot: &RoutingSnapshot,
+    shard: ShardId,
+    is_up: impl Fn(NodeId) -> bool,
+) -> bool {
+    let is_ready = |owner| is_up(owner) && !snapshot.map.is_lacking(shard, owner);
+    snapshot.shard(shard).is_some_and(|place| {
+        place.owners.iter().copied().all(is_ready) && !is_restoring(&snapshot.map, place.database)
+    })
 }
 
 /// Has the owners verify their copies, pushes the rows that they lack, and then deletes this copy.
@@ -152,10 +165,7 @@ async fn hand_over_and_delete(repairs: &Arc<RepairService>, shard: ShardId) -> R
     }
 
     let cx = Arc::clone(&repairs.cx);
-    let is_unwanted = move || {
-        let has_same_end = cx.routing.current().shard(shard).is_some_and(|now| now.end == end);
-        has_same_end && is_surplus(&cx, shard)
-    };
+    let is_unwanted = move || may_delete(&cx.routing.current(), cx.node, shard, end);
     let forgotten = repairs.shards.forget(shard, last, is_unwanted).await;
     if forgotten.map_err(|error| error.to_string())? {
         tracing::info!(%shard, "deleted the local copy of a shard that has moved");
@@ -183,4 +193,55 @@ async fn own_again(
         "the only replica of a moved shard is damaged, so the copy on its former node is used again"
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::map::{ClusterMap, MoveStep, NodeState, NotWhole};
+
+    use super::*;
+    use crate::routing::testing::{SHARD, map_of_owners, move_at, snapshot_of};
+
+    const HERE: NodeId = NodeId(1);
+    const OWNERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
+    const END: i64 = 10;
+
+    #[test]
+    fn a_copy_stays_while_the_map_needs_it_or_is_not_that_of_a_member() {
+        let moving = |step, from, to| ClusterMap {
+            moves: vec![move_at(step, from, to).into()],
+            ..map_of_owners(&OWNERS)
+        };
+        let mut removed = map_of_owners(&OWNERS);
+        removed.nodes[0].state = NodeState::Removed;
+
+        for (case, map, may_go) in [
+            ("moved away", map_of_owners(&OWNERS), true),
+            ("an owner again", map_of_owners(&[HERE, OWNERS[0]]), false),
+            ("being filled", moving(MoveStep::Filling, OWNERS[0], HERE), false),
+            ("being released", moving(MoveStep::Releasing, HERE, OWNERS[0]), false),
+            ("removed", removed, false),
+        ] {
+            let snapshot = snapshot_of(map, HERE);
+            assert_eq!(is_surplus(&snapshot, HERE, SHARD), may_go, "{case}");
+            assert_eq!(may_delete(&snapshot, HERE, SHARD, END), may_go, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_copy_stays_if_its_group_has_ended_earlier_during_the_push() {
+        let snapshot = snapshot_of(map_of_owners(&OWNERS), HERE);
+        assert!(!may_delete(&snapshot, HERE, SHARD, END + 1));
+    }
+
+    #[test]
+    fn a_copy_is_offered_only_while_every_owner_is_up_and_intact() {
+        let whole = snapshot_of(map_of_owners(&OWNERS), HERE);
+        assert!(are_owners_ready(&whole, SHARD, |_| true));
+        assert!(!are_owners_ready(&whole, SHARD, |owner| owner == OWNERS[0]));
+
+        let not_whole = vec![NotWhole { shard: SHARD, lacking: vec![OWNERS[1]], gone: 0 }.into()];
+        let refilling = snapshot_of(ClusterMap { not_whole, ..map_of_owners(&OWNERS) }, HERE);
+        assert!(!are_owners_ready(&refilling, SHARD, |_| true));
+    }
 }

@@ -277,3 +277,13 @@ fn old_logs_move_no_epoch_when_a_node_leaves() {
     assert_eq!(cluster.apply(Change::LeaveNode { node: NodeId(2) }), Outcome::Done);
     assert_eq!((cluster.shard().epoch, cluster.map.not_whole.len()), (before, 0));
 }
+
+#[test]
+fn no_field_is_forgotten_while_a_shard_is_not_whole() {
+    let mut cluster = owned_by(3);
+    let policy = cluster.policy().id;
+    assert!(may_forget(&cluster.map, policy).is_some());
+
+    assert_eq!(cluster.apply(lose(1, &[cluster.shard().id.0])), Outcome::Done);
+    assert!(may_forget(&cluster.map, policy).is_none());
+}
