@@ -95,10 +95,12 @@ fn http_shortens_no_retention_to_minutes_if_that_deletes_points() {
             assert!(result.contains("error") && result.contains("write 360s"), "{result}");
             let error = client.influxql("metrics", create).execute().await.unwrap_err();
             assert!(error.to_string().contains("m means minutes"), "{error}");
+            assert!(try_ql(&client, create).await.unwrap_err().contains("write 360s"));
 
             // A policy that has this retention already is no mistake.
             run(addr, &create.replace("6m", "360s")).await;
             run(addr, create).await;
+            client.influxql("metrics", create).execute().await.unwrap();
         }
 
         run(addr, &alter("empty", "60m")).await;

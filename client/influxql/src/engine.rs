@@ -30,7 +30,7 @@ use crate::{
     running::{QueryRegistry, RunningQuery},
     show::{self, catalog},
     source::Source,
-    syntax::{MOST_WORK, SyntaxTreeSize, parse_counted, shorten, statements_of},
+    syntax::{MOST_WORK, MinuteRetentions, SyntaxTreeSize, parse_counted, shorten, statements_of},
     written::WriteCounter,
 };
 
@@ -215,7 +215,8 @@ impl Engine {
     }
 
     /// Makes `ALTER RETENTION POLICY` refuse to shorten a retention to under an hour, or to minutes
-    /// that are shorter than its groups, if the policy has older groups.
+    /// that are shorter than its groups, if the policy has older groups. The caller must fill
+    /// [`Context::retentions_in_minutes`], because the engine then parses retentions in minutes.
     #[doc(hidden)]
     #[must_use]
     pub fn refusing_short_retentions(self) -> Self {
@@ -280,10 +281,12 @@ impl Engine {
         // the memory reservation.
         let input = Arc::new((text.to_owned(), parameters.to_owned(), permit, copies));
 
+        let minutes = self.minute_retentions();
         let mut held = budget.hold();
         loop {
             let input = Arc::clone(&input);
-            let work = move || (parse_counted(&input.0, &input.1, &mut held, MOST_WORK), held);
+            let work =
+                move || (parse_counted(&input.0, &input.1, minutes, &mut held, MOST_WORK), held);
             let parsed;
             (parsed, held) = spawn_blocking(work).await.map_err(|_| Error::Interrupted)?;
             match parsed {
@@ -335,8 +338,16 @@ impl Engine {
         parameters: &str,
     ) -> Result<Option<(Vec<Command>, Held)>, Error> {
         let mut held = self.governor.budget().hold();
-        let statements = parse_counted(text, parameters, &mut held, SHORT_WORK)?;
+        let statements =
+            parse_counted(text, parameters, self.minute_retentions(), &mut held, SHORT_WORK)?;
         Ok(statements.map(|statements| (statements, held)))
+    }
+
+    const fn minute_retentions(&self) -> MinuteRetentions {
+        match self.short_retentions {
+            ShortRetentions::Allowed => MinuteRetentions::Refused,
+            ShortRetentions::Refused => MinuteRetentions::CheckedLater,
+        }
     }
 
     /// Returns the answer to a statement, which runs while the answer is polled within a Tokio

@@ -133,8 +133,12 @@ pub use self::{
 };
 #[doc(hidden)]
 pub use self::{
-    administer::check_retention_for_queries, manage::two_copies_warning, memory::Memory,
-    messages::Messages, syntax::retentions_in_minutes, written::WriteCounter,
+    administer::check_retention_for_queries,
+    manage::two_copies_warning,
+    memory::Memory,
+    messages::Messages,
+    syntax::{parse_with_minutes, retentions_in_minutes},
+    written::WriteCounter,
 };
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use crate::{
     error::Error,
     loss::Loss,
     source,
-    syntax::duration::short,
+    syntax::{duration::short, minutes::INFLUXDB_MIN_DURATION},
 };
 
 /// The default policy of a database whose statement names none.
@@ -27,9 +27,6 @@ const FIRST_POLICY: &str = "autogen";
 
 /// The replication factor of a policy whose statement names none.
 pub(crate) const DEFAULT_COPIES: u32 = 3;
-
-/// InfluxDB's shortest retention, and its shortest shard duration.
-const INFLUXDB_MIN_DURATION: Duration = Duration::from_secs(3_600);
 
 pub(crate) async fn run(
     client: &Client,

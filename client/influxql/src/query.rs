@@ -18,7 +18,7 @@ use quorate_protocol::boxed;
 
 pub use self::rows::RowStream;
 use self::{messages::MessageHandler, watch::ReadExtent};
-use crate::{Bound, Chunks, Context, Engine, Error, Limits, Parameter, parse_commands};
+use crate::{Bound, Chunks, Context, Engine, Error, Limits, Parameter, parse_with_minutes};
 
 /// Adds the method [`influxql`](Self::influxql) to a [`Client`], to a blocking client and to an
 /// [`Engine`].
@@ -216,7 +216,7 @@ impl Query {
             Err(_) => Context::default().now,
         };
 
-        match parse_commands(&text, &bound) {
+        match parse_with_minutes(&text, &bound) {
             Ok(commands) => {
                 let statements = commands.into_iter().map(move |command| {
                     messages::execute(&engine, command, &context, Arc::clone(&on_message))

@@ -22,7 +22,7 @@ pub(crate) mod duration;
 mod forms;
 mod lexer;
 mod meter;
-mod minutes;
+pub(crate) mod minutes;
 mod parser;
 mod pattern;
 mod print;
@@ -33,14 +33,14 @@ mod token;
 pub use self::{
     bound::{Bound, Parameter},
     minutes::retentions_in_minutes,
-    parser::{ParseError, parse, parse_commands, parse_measured},
+    parser::{ParseError, parse, parse_commands, parse_measured, parse_with_minutes},
     pattern::Pattern,
     print::Name,
     token::keywords,
 };
 pub(crate) use self::{
     meter::MOST_WORK,
-    parser::{parse_counted, statements_of},
+    parser::{MinuteRetentions, parse_counted, statements_of},
     shorten::shorten,
     size::SyntaxTreeSize,
 };

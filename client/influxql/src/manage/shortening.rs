@@ -15,7 +15,7 @@ use crate::{
     Name,
     ast::{Manage, PolicyChange},
     error::Error,
-    syntax::duration::short,
+    syntax::{duration::short, minutes},
 };
 
 /// Whether a statement may shorten a retention to a few minutes, although the policy has older
@@ -94,7 +94,7 @@ pub(super) async fn check_minutes(
 ) -> Result<(), Error> {
     let Some((name, options)) = settings(&statement.action) else { return Ok(()) };
     let is_doubtful = |retention: &Duration| {
-        !retention.is_zero() && *retention < INFLUXDB_MIN_DURATION && in_minutes.contains(retention)
+        minutes::may_mean_months(*retention) && in_minutes.contains(retention)
     };
     let Some(retention) = options.retention.filter(is_doubtful) else { return Ok(()) };
 
@@ -105,11 +105,6 @@ pub(super) async fn check_minutes(
         return Ok(());
     }
 
-    Err(Error::statement(format!(
-        "retention policy duration must be at least 1h0m0s, because {} may be meant as months. \
-         The unit m means minutes, so write months as days, such as 365d. If you mean minutes, \
-         write {}s, or use 'quorate rp alter' with --yes",
-        short(retention),
-        retention.as_secs()
-    )))
+    let refusal = minutes::refusal(retention);
+    Err(Error::statement(format!("{refusal}, or use 'quorate rp alter' with --yes")))
 }

@@ -45,12 +45,22 @@ pub struct ParseError(String);
 
 type ParseResult<T> = Result<T, ParseError>;
 
+/// What the parser does with a retention such as `12m`, which may be meant as months.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MinuteRetentions {
+    /// A statement does not keep the unit, so no later step could refuse it.
+    Refused,
+    /// The caller tells the engine which retentions were written in minutes.
+    CheckedLater,
+}
+
 /// Reads the statements of a query, which semicolons separate. There may be none.
 ///
 /// # Errors
 /// The first fault in the grammar, or a query past a limit: 100 statements,
 /// [`MAX_HEIGHT`](super::ast::MAX_HEIGHT), [`MAX_SUBQUERIES`](super::ast::MAX_SUBQUERIES), 32 MiB
-/// for the values that its parameters insert, or 64 MiB for its compiled regular expressions.
+/// for the values that its parameters insert, or 64 MiB for its compiled regular expressions. A
+/// retention under an hour is refused in the unit `m`, because `12m` may be meant as months.
 pub fn parse(text: &str, bound: &Bound) -> Result<Vec<Statement>, ParseError> {
     parse_measured(text, bound).map(|(statements, _)| statements)
 }
@@ -74,6 +84,18 @@ pub fn parse_measured(text: &str, bound: &Bound) -> Result<(Vec<Statement>, usiz
 /// As [`parse`].
 pub fn parse_commands(text: &str, bound: &Bound) -> Result<Vec<Command>, ParseError> {
     StatementParser::new(text, bound, &mut ParseCostMeter::default()).query()
+}
+
+/// Like [`parse_commands`], but takes a retention such as `12m`. The caller must run the commands
+/// with [`Context::retentions_in_minutes`](crate::Context::retentions_in_minutes).
+///
+/// # Errors
+/// As [`parse`].
+pub fn parse_with_minutes(text: &str, bound: &Bound) -> Result<Vec<Command>, ParseError> {
+    let mut meter = ParseCostMeter::default();
+    let mut parser = StatementParser::new(text, bound, &mut meter);
+    parser.minutes = MinuteRetentions::CheckedLater;
+    parser.query()
 }
 
 /// Converts commands to statements, for programs that were written before [`Command`] existed.
@@ -106,6 +128,7 @@ pub(crate) fn statements_of(commands: Vec<Command>) -> Vec<Statement> {
 pub(crate) fn parse_counted(
     text: &str,
     parameters: &str,
+    minutes: MinuteRetentions,
     held: &mut Held,
     work: usize,
 ) -> Result<Option<Vec<Command>>, Error> {
@@ -117,8 +140,9 @@ pub(crate) fn parse_counted(
         let bound =
             Bound::read(parameters).map_err(|why| format!("error parsing query parameters: {why}"));
         let mut parsed = bound.and_then(|bound| {
-            let parsed = StatementParser::new(text, &bound, &mut meter).query();
-            parsed.map_err(|why| format!("error parsing query: {why}"))
+            let mut parser = StatementParser::new(text, &bound, &mut meter);
+            parser.minutes = minutes;
+            parser.query().map_err(|why| format!("error parsing query: {why}"))
         });
 
         // While chains are gathered, the sets briefly exist beside them.
@@ -155,6 +179,11 @@ struct StatementParser<'a, 'h> {
     secret: bool,
     /// Whether the last token was the word `NOT`, which is an ordinary name in InfluxQL.
     follows_not: bool,
+    /// Whether the statement has had an expression. Only then can advice on SQL's clauses apply.
+    has_expression: bool,
+    /// The advice for a statement whose first words are followed by `IF [NOT] EXISTS`.
+    existence_advice: Option<&'static str>,
+    minutes: MinuteRetentions,
     /// How many expressions have begun and not ended.
     depth: usize,
     meter: &'a mut ParseCostMeter<'h>,
@@ -178,6 +207,9 @@ impl<'a, 'h> StatementParser<'a, 'h> {
             next,
             secret: false,
             follows_not: false,
+            has_expression: false,
+            existence_advice: None,
+            minutes: MinuteRetentions::Refused,
             depth: 0,
             meter,
             text_left,
@@ -213,6 +245,9 @@ impl<'a, 'h> StatementParser<'a, 'h> {
 
     fn command(&mut self) -> ParseResult<Command> {
         let form = self.form()?;
+        self.has_expression = false;
+        self.existence_advice = self.advice_for_if_exists(form);
+
         let statement = match form.rest {
             StatementGrammar::Admin(rest) => return self.admin(rest).map(Command::Admin),
             StatementGrammar::Select => Ok(Statement::Select(Box::new(self.select(0)?))),
@@ -390,8 +425,11 @@ impl<'a, 'h> StatementParser<'a, 'h> {
     }
 
     fn unexpected(&self, expected: &str) -> ParseError {
-        let ends_select = matches!(expected, ";" | ")" | "END") && !self.secret;
-        match ends_select.then(|| self.advice_for_sql()).flatten() {
+        let ends_select =
+            matches!(expected, ";" | ")" | "END") && self.has_expression && !self.secret;
+        let for_sql = ends_select.then(|| self.advice_for_sql()).flatten();
+
+        match self.existence_advice.or(for_sql) {
             Some(advice) => self.unexpected_with_advice(expected, advice),
             None => {
                 self.error_at_next_token(&format!("found {}, expected {expected}", self.found()))

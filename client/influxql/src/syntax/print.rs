@@ -16,6 +16,7 @@ use super::{
         Select, Show, Statement, Subject, Target,
     },
     duration::{clock, short},
+    minutes::{is_in_minutes, may_mean_months},
     parser::{OPERATORS, PrecedenceLevel},
     token::Keyword,
 };
@@ -371,7 +372,15 @@ fn settings(
     options: &PolicyOptions,
     duration: fn(std::time::Duration) -> String,
 ) -> fmt::Result {
-    clause(f, " DURATION ", options.retention.map(duration))?;
+    // The parser refuses a short retention in minutes.
+    let retention = options.retention.map(|retention| match duration(retention) {
+        text if is_in_minutes(&text) && may_mean_months(retention) => {
+            format!("{}s", retention.as_secs())
+        }
+        text => text,
+    });
+
+    clause(f, " DURATION ", retention)?;
     clause(f, " REPLICATION ", options.replication)?;
     clause(f, " SHARD DURATION ", options.shard_duration.map(duration))
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use quorate_client::{Batch, Client, WriteOptions};
-use quorate_influxql::{Bound, Command, Context, parse_commands, retentions_in_minutes};
+use quorate_influxql::{Bound, Command, Context, parse_with_minutes, retentions_in_minutes};
 use quorate_protocol::line;
 
 use crate::fail::Fail;
@@ -44,7 +44,7 @@ pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<ScriptStep>, Fail> 
     let commands = |text: &str| {
         let in_minutes = retentions_in_minutes(text, bound);
         let step = |command: Command| ScriptStep::Command(command.into(), in_minutes.clone());
-        parse_commands(text, bound).map(|all| all.into_iter().map(step).collect::<Vec<_>>())
+        parse_with_minutes(text, bound).map(|all| all.into_iter().map(step).collect::<Vec<_>>())
     };
     // The error of a text that has this many lines before it.
     let error = |text: &str, before: usize| {

@@ -34,6 +34,9 @@ async fn an_error_advises_only_what_is_accepted_in_its_place() {
         (policy, "2Y", "730d"),
         (policy, "99999w", "INF"),
         ("CREATE DATABASE d WITH DURATION #", "99999w", "INF"),
+        (policy, "12m", "720s"),
+        ("CREATE DATABASE d WITH DURATION #", "59m", "3540s"),
+        ("ALTER RETENTION POLICY p ON db DURATION #", "6m", "360s"),
         (shards, "1mo", "30d"),
         (windows, "1M", "1mo"),
         (windows, "1y1d", "1y, 3mo"),
@@ -58,4 +61,57 @@ async fn an_error_advises_only_what_is_accepted_in_its_place() {
         let error = refusal(&source, &statement.replace('#', "99999w")).await.unwrap();
         assert!(error.contains("smaller duration") && !error.contains("INF"), "{error}");
     }
+}
+
+#[test]
+fn if_exists_gets_advice_for_its_statement() {
+    let creates = "repeating a CREATE";
+    let drops = "nothing to drop";
+    for (text, advice) in [
+        ("CREATE DATABASE # d", creates),
+        ("CREATE RETENTION POLICY # p ON d DURATION 1d REPLICATION 1", creates),
+        ("CREATE USER # u WITH PASSWORD 'secret'", creates),
+        ("CREATE SUBSCRIPTION # s ON d.p DESTINATIONS ALL 'udp://secret:1'", creates),
+        ("SHOW DATABASES; DROP DATABASE # d", drops),
+        ("DROP RETENTION POLICY # p ON d", drops),
+        ("DROP MEASUREMENT # m", drops),
+        ("DROP CONTINUOUS QUERY # c ON d", drops),
+        ("DROP SERIES # FROM m", drops),
+        ("DROP USER # u", "not found"),
+        ("DROP SUBSCRIPTION # s ON d.p", "not found"),
+        ("ALTER RETENTION POLICY # p ON d DEFAULT", "not found"),
+    ] {
+        let clause = if advice == creates { "IF NOT EXISTS" } else { "IF EXISTS" };
+        let wrong = text.replace('#', &clause.to_lowercase());
+        let error = parse_commands(&wrong, &Bound::default()).unwrap_err().to_string();
+        assert!(error.contains(&format!("leave out {clause}")), "{error}");
+        assert!(error.contains(advice) && !error.contains("secret"), "{error}");
+
+        parse_commands(&text.replace('#', ""), &Bound::default()).expect(text);
+    }
+
+    // `IF` stays a name, and only a statement with a condition can have a comparison.
+    parse_commands("CREATE DATABASE if; DROP DATABASE if", &Bound::default()).unwrap();
+    let wrong = "SELECT v FROM m; CREATE DATABASE NOT EXISTS";
+    let error = parse_commands(wrong, &Bound::default()).unwrap_err().to_string();
+    assert!(!error.contains("comparison"), "{error}");
+}
+
+#[tokio::test]
+async fn an_engine_parses_no_retention_that_may_mean_months() {
+    let engine = Engine::over(Arc::new(Memory::new("db", &["autogen"])), Limits::default());
+    let text = "ALTER RETENTION POLICY p ON db DURATION $kept SHARD DURATION 10m";
+    let parsed = async |kept: &str| {
+        engine.parse(text, &format!(r#"{{"kept": {{"duration": "{kept}"}}}}"#)).await
+    };
+
+    let error = parsed("12m").await.err().unwrap().to_string();
+    assert!(error.contains("write 720s"), "{error}");
+    for kept in ["720s", "60m", "0m"] {
+        let (statements, _held) = parsed(kept).await.unwrap();
+        assert_eq!(parse(&statements[0].to_string(), &Bound::default()).unwrap(), statements);
+    }
+
+    // A `Duration` has no unit that could be mistaken.
+    parse(text, &Bound::default().bind("kept", std::time::Duration::from_secs(720))).unwrap();
 }

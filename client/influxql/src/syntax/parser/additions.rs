@@ -11,6 +11,7 @@ use crate::syntax::{
     additions::{CASE, CallFill, CallOffset, FILL, IGNORING, INSTEAD_OF_NOT, ParsedClauses},
     ast::{Cast, Expr, Field, Fill, Matcher, Measurement, Order, Ranking},
     duration,
+    forms::StatementForm,
     token::{Keyword, QueryToken, Symbol, TokenKind},
 };
 
@@ -331,6 +332,35 @@ impl StatementParser<'_, '_> {
              SELECT sum(kwh) * last(eur FROM price IGNORING room fill(previous, 3650d)) FROM meter \
              WHERE time > now() - 1d GROUP BY time(1h), room",
         )
+    }
+
+    /// Returns advice if `IF EXISTS` or `IF NOT EXISTS` follows the first words of a statement.
+    pub(super) fn advice_for_if_exists(&self, form: &StatementForm) -> Option<&'static str> {
+        if !self.is_at_word("IF") {
+            return None;
+        }
+
+        let mut lexer = self.lexer.clone();
+        let mut word = lexer.token();
+        if is_word(&word, "NOT") {
+            word = lexer.token();
+        }
+        if !is_word(&word, "EXISTS") {
+            return None;
+        }
+
+        Some(match form.words {
+            [Keyword::Create, ..] => {
+                "leave out IF NOT EXISTS, because repeating a CREATE with the same settings succeeds"
+            }
+            [Keyword::Drop, Keyword::User | Keyword::Subscription] | [Keyword::Alter, ..] => {
+                "leave out IF EXISTS; the statement then fails with \"not found\" if the name is unknown"
+            }
+            [Keyword::Drop, ..] => {
+                "leave out IF EXISTS, because this DROP also succeeds if there is nothing to drop"
+            }
+            _ => return None,
+        })
     }
 
     /// Returns advice on replacing SQL's `NOT`, if the last or the next token is that word.

@@ -106,6 +106,7 @@ impl StatementParser<'_, '_> {
             return Err(self.too_deep());
         }
         self.depth += 1;
+        self.has_expression = true;
         let mut tree = self.operand()?;
         loop {
             tree = match (self.next.kind, self.operator()) {

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use quorate_client::PolicyOptions;
 
-use super::{ParseResult, StatementParser};
+use super::{MinuteRetentions, ParseResult, StatementParser};
 use crate::syntax::{
     ast::{Action, Manage, PolicyChange, Statement},
     duration::{self, DurationError},
+    minutes,
     token::{Keyword, TokenKind},
 };
 
@@ -132,7 +133,16 @@ impl StatementParser<'_, '_> {
         {
             return Err(self.error_at_next_token(&format!("{too_long} or INF")));
         }
-        self.duration()
+
+        let is_in_minutes = minutes::is_in_minutes(&self.next.text);
+        let retention = self.duration()?;
+        if self.minutes == MinuteRetentions::Refused
+            && is_in_minutes
+            && minutes::may_mean_months(retention)
+        {
+            return Err(self.refuse(minutes::refusal(retention)));
+        }
+        Ok(retention)
     }
 
     /// A duration. `INF` is 0, which stands for ever.
