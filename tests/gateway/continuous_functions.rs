@@ -14,7 +14,7 @@ use super::{
     downsampling::{Scene, pass},
 };
 
-const CALLS: [&str; 39] = [
+const CALLS: [&str; 38] = [
     "count(v)",
     "count(distinct(v))",
     "sum(v)",
@@ -29,7 +29,6 @@ const CALLS: [&str; 39] = [
     "last(v)",
     "percentile(v, 50)",
     "integral(v)",
-    "distinct(v)",
     "top(v, 2)",
     "bottom(v, 2)",
     // A sample of all points does not depend on chance.

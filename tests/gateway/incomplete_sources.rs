@@ -136,6 +136,16 @@ fn a_query_that_cannot_be_right_is_refused_unless_it_is_stored() {
                 "SELECT CASE WHEN sum(v) > 1 THEN 1 END INTO long.b FROM raw.m GROUP BY time(1h)",
                 "an ELSE",
             ),
+            (
+                "column",
+                "SELECT mean(v), moving_average(mean(v), 4) INTO long.c FROM raw.m GROUP BY time(1h)",
+                "RESAMPLE FOR 3h",
+            ),
+            (
+                "states",
+                "SELECT distinct(v) INTO long.d FROM raw.m GROUP BY time(1h)",
+                "only one of them would be stored",
+            ),
         ] {
             let text = format!("CREATE CONTINUOUS QUERY {name} ON metrics BEGIN {select} END");
             let error = scene.values(&text).await.unwrap_err();

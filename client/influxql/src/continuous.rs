@@ -298,7 +298,7 @@ impl Query {
     }
 
     /// Names a source that keeps its points too briefly, if there is one, and says what to do.
-    pub(crate) fn why_partial(&self, map: &ClusterMap) -> Option<String> {
+    fn why_partial(&self, map: &ClusterMap) -> Option<String> {
         let mut sources = self.sources().filter_map(|place| find(map, place));
         let (_, policy) = sources.find(|(_, policy)| self.outlasts(policy.duration))?;
         Some(format!(

@@ -13,7 +13,7 @@ use super::{edit_definitions, stale_flags};
 use crate::{
     Bound, Command, Name, Owner, Schedule,
     admin::{Admin, ContinuousQuery},
-    ast::{Input, Measurement, Select, Statement},
+    ast::{Expr, Field, Input, Measurement, Select, Statement},
     continuous,
     engine::{Context, Engine},
     error::Error,
@@ -21,6 +21,9 @@ use crate::{
     parse_commands, plan, source,
     syntax::duration::short,
 };
+
+const DISTINCT_VALUES_COLLIDE: &str = "distinct() gives all values of a window the same time, so \
+    only one of them would be stored. Store count(distinct(field)) or mode(field) instead";
 
 impl ContinuousQuery {
     /// Reads a stored `CREATE CONTINUOUS QUERY`, without its [`Owner`].
@@ -83,8 +86,19 @@ impl ContinuousQuery {
 
     /// Returns why the results of the query cannot be right, if they cannot.
     fn why_wrong(&self, map: &ClusterMap) -> Option<String> {
-        let partial = continuous::Query::of(self, 0).ok()?.why_partial(map);
-        partial.or_else(|| stale_flags::reason(&self.select))
+        let query = continuous::Query::of(self, 0).ok()?;
+
+        // A query without any result is refused later, even from an import.
+        if query.schedule.no_results_reason().is_some() {
+            return None;
+        }
+
+        let is_distinct =
+            |field: &Field| matches!(&field.expr, Expr::Call { name, .. } if name == "distinct");
+        if self.select.fields.iter().any(is_distinct) {
+            return Some(DISTINCT_VALUES_COLLIDE.to_owned());
+        }
+        query.warning(map).or_else(|| stale_flags::reason(&self.select))
     }
 
     /// Returns a copy of the query in which every database and policy is named explicitly. Fails if
@@ -154,7 +168,7 @@ impl Engine {
     }
 
     /// Creates a continuous query at the time `now`. Unlike the statement, this also takes a query
-    /// whose source keeps points too briefly, so that an import leaves no query behind.
+    /// whose results cannot all be right, so that an import leaves no query behind.
     ///
     /// With `from`, the query also computes all past windows from that time on, and never writes an
     /// earlier window. It then also treats the results of any earlier query with the same text as
