@@ -462,6 +462,11 @@ fn three_nodes_answer_the_additions_as_the_model_does() {
                 assert!(error.contains("IGNORING cannot drop"), "{text}: {error}");
                 continue;
             }
+            if statement.calls.iter().all(|call| call.ignores_host) {
+                let error = try_ql(&client, &text).await.expect_err(&text);
+                assert!(error.contains("creates no series"), "{text}: {error}");
+                continue;
+            }
             if statement.hides_values() {
                 let error = try_ql(&client, &text).await.expect_err(&text);
                 assert!(error.contains("would miss a value"), "{text}: {error}");

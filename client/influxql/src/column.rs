@@ -15,6 +15,7 @@ use quorate_protocol::{
 };
 
 mod frame;
+pub(crate) mod mixed;
 
 pub(crate) use self::frame::RowFrame;
 
@@ -145,14 +146,21 @@ impl Column {
     }
 
     /// Adds some rows of another column. A column of only nulls takes on the type of the new
-    /// values. Otherwise, different types become the one that InfluxQL prefers, which is the first
-    /// in the order of [`FieldType`].
+    /// values. If one of the columns is [`mixed`], so is the result. Otherwise, different types
+    /// become the one that InfluxQL prefers, which is the first in the order of [`FieldType`].
     pub(crate) fn extend(&mut self, other: &Self, rows: Range<usize>) {
         if other.kind() != self.kind() && other.present.any() {
-            if self.present.any() && self.kind() < other.kind() {
-                return self.extend(&other.slice(rows.clone()).cast(self.kind()), 0..rows.len());
+            if self.is_mixed() {
+                return self.extend(&other.slice(rows.clone()).mixed(None), 0..rows.len());
             }
-            *self = self.cast(other.kind());
+
+            if other.is_mixed() {
+                *self = self.mixed(None);
+            } else if self.present.any() && self.kind() < other.kind() {
+                return self.extend(&other.slice(rows.clone()).cast(self.kind()), 0..rows.len());
+            } else {
+                *self = self.cast(other.kind());
+            }
         }
         self.values.extend(&other.values, rows.clone());
         self.present.extend(&other.present, rows);
@@ -188,6 +196,7 @@ impl Column {
             (Values::Unsigned(slots), FieldType::Integer) => map(slots, u64::cast_signed),
             (Values::Float(slots), FieldType::Unsigned) => map(slots, |value| value as u64),
             (Values::Integer(slots), FieldType::Unsigned) => map(slots, i64::cast_unsigned),
+            _ if self.is_mixed() => return self.unmixed(kind),
             _ => return Self::nulls(kind, self.len()),
         };
         Self { values, present: self.present.clone() }

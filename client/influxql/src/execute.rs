@@ -15,6 +15,7 @@
 //! - `repeat` repeats the results of a call with `IGNORING`, and `occupied` keeps empty windows
 //!   from `INTO`.
 //! - `rank` orders the series by a value, and `partners` notices calls whose series never meet.
+//! - `typed_parts` cuts a chunk where a column changes between a field's and a tag's values.
 //!
 //! Invariants: work is done only when the next chunk is requested. Every buffer that can grow large
 //! is charged to the query's memory budget before it grows. Only the small pieces are charged after
@@ -43,6 +44,7 @@ mod shape;
 mod stage;
 mod stretches;
 mod together;
+mod typed_parts;
 mod zip;
 
 use std::{
@@ -63,6 +65,7 @@ use self::{
     piece::{GroupTagValues, PieceStream, QueryExecution},
     stage::StageOperator,
     together::ReadAheadSource,
+    typed_parts::TypedParts,
 };
 use crate::{
     Context, WriteCounter,
@@ -142,6 +145,8 @@ struct AnswerProducer {
     /// The first chunk of the result, until it is returned. It is computed in advance, because the
     /// first read shows whether the statement was planned with an outdated cluster map.
     first: Option<Chunk>,
+    /// The remaining parts of the latest chunk, if it had to be cut.
+    parts: Option<Box<TypedParts>>,
     /// Whether the caller accepts chunks that hold several series.
     shares_chunks: bool,
     /// The memory reservation for the chunk that was returned last. It is kept until the caller
@@ -218,6 +223,7 @@ impl AnswerProducer {
             series: None,
             zone,
             first: None,
+            parts: None,
             shares_chunks: false,
             last: None,
         }
@@ -237,9 +243,14 @@ impl AnswerProducer {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
         }
-        self.last = None;
 
         loop {
+            if let Some(part) = self.parts.as_mut().and_then(Iterator::next) {
+                return Ok(Some(part));
+            }
+            self.parts = None;
+            self.last = None;
+
             if let Some((name, stage)) = &mut self.current
                 && let Some(mut piece) = stage.next().await?
             {
@@ -265,7 +276,14 @@ impl AnswerProducer {
                 self.last = Some(held);
                 let times = Some(frame.times);
                 let columns = frame.columns;
-                return Ok(Some(Chunk { series, continues, times, columns, later }));
+                let chunk = Chunk { series, continues, times, columns, later };
+
+                let mixed = TypedParts::mixed_columns(&chunk, &self.plan);
+                if mixed.is_empty() {
+                    return Ok(Some(chunk));
+                }
+                self.parts = Some(Box::new(TypedParts::new(chunk, mixed)));
+                continue;
             }
 
             self.current = None;

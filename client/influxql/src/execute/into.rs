@@ -5,7 +5,10 @@
 //! as they are computed, so a statement that fails later may have written some. It fails before one
 //! of its rows replaces another.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -17,7 +20,7 @@ use quorate_protocol::{
 
 use super::{AnswerProducer, piece::QueryExecution, plan, plan_context, text};
 use crate::{
-    Context, WriteCounter,
+    Context, Name, WriteCounter,
     ast::{Expr, Input, Select, Target},
     column::Column,
     error::{Error, Limit},
@@ -102,12 +105,20 @@ pub(super) async fn write(
     // refused write.
     let mut copy = async |mut answer: AnswerProducer| {
         collisions.begin_source();
+        let mut first_kinds = BTreeMap::new();
         while let Some(mut chunk) = answer.next().await? {
             let origin = answer.origin();
             let name =
                 target.measurement.as_ref().map_or(&origin.measurement[..], String::as_bytes);
-            if let Some(existing) = map.schema(database, policy.id).measurement(name) {
+            let existing = map.schema(database, policy.id).measurement(name);
+            if let Some(existing) = existing {
                 keep_floats(&mut chunk, &floats, existing);
+            }
+
+            if select.is_continuous {
+                drop_unfit_tags(&mut chunk, &answer.plan, existing);
+            } else if let Err(error) = check_one_type(&chunk, &mut first_kinds) {
+                return Ok(Err(error));
             }
 
             let tags = &answer.plan.tag_columns;
@@ -246,6 +257,41 @@ fn keep_floats(chunk: &mut Chunk, floats: &BTreeSet<&String>, target: &Measureme
             && target.field(name.as_bytes()).is_some_and(|field| field.kind == FieldType::Float)
         {
             *column = column.cast(FieldType::Float);
+        }
+    }
+}
+
+/// Refuses a column that has both a tag's values and the numbers or booleans of a field, because a
+/// field of the target has one type. `first_kinds` has the type of each column's first value.
+fn check_one_type(
+    chunk: &Chunk,
+    first_kinds: &mut BTreeMap<usize, FieldType>,
+) -> Result<(), Error> {
+    let columns = chunk.series.columns.iter().skip(1).zip(&chunk.columns).enumerate();
+    for (number, (name, column)) in columns.filter(|(_, (_, column))| column.present.any()) {
+        let first = *first_kinds.entry(number).or_insert(column.kind());
+        if (first == FieldType::String) != (column.kind() == FieldType::String) {
+            return Err(Error::statement(format!(
+                "INTO cannot store the column {} in one field, because it has the values of a \
+                 field and of the tag with the same name. Add ::field or ::tag to that name",
+                Name(name)
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Leaves out the tag's values in a column of numbers or booleans, unless the target stores that
+/// column as strings. A continuous query would otherwise fail in every run.
+fn drop_unfit_tags(chunk: &mut Chunk, plan: &SelectPlan, target: Option<&Measurement>) {
+    let columns = chunk.series.columns.iter().skip(1).zip(&mut chunk.columns).enumerate();
+    for (number, (name, column)) in columns {
+        let Some(kind) = plan.non_text_kind(number) else { continue };
+        let stored = target.and_then(|target| target.field(name.as_bytes()));
+        if column.kind() == FieldType::String
+            && stored.is_none_or(|field| field.kind != FieldType::String)
+        {
+            *column = Column::nulls(kind, column.len());
         }
     }
 }

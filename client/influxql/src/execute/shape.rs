@@ -41,9 +41,7 @@ pub(super) async fn stored(
     frame = apply_filter(shape, frame, budget).await?;
 
     let slots = frame.columns.iter_mut().zip(&shape.slots);
-    slots
-        .filter(|(_, slot)| matches!(slot, ColumnSlot::Field(..)))
-        .for_each(|(column, _)| column.detach());
+    slots.filter(|(_, slot)| slot.field().is_some()).for_each(|(column, _)| column.detach());
     Ok(frame)
 }
 
@@ -55,19 +53,24 @@ fn rows_with_fields(shape: &RowShape, frame: RowFrame) -> RowFrame {
         .iter()
         .zip(&shape.slots)
         .take(shape.kept)
-        .filter(|(_, slot)| matches!(slot, ColumnSlot::Field(..)));
+        .filter(|(_, slot)| slot.field().is_some());
     fields.for_each(|(column, _)| exists.union(&column.present));
     if exists.is_all() { frame } else { frame.take(&exists.runs().flatten().collect::<Vec<_>>()) }
 }
 
 /// Gives the rows that lack a field the series' tag of the same name, where the shape asks for it.
 fn fall_back_to_tags(shape: &RowShape, key: &Bytes, frame: &mut RowFrame) {
-    for (slot, name) in &shape.tag_fallbacks {
-        let column = &mut frame.columns[*slot];
+    for (column, slot) in frame.columns.iter_mut().zip(&shape.slots) {
+        let ColumnSlot::FieldOrTag(_, kind, name) = slot else { continue };
         if column.present.is_all() {
             continue;
         }
         let Some(tag) = tag_value(key, name) else { continue };
+
+        if *kind != FieldType::String {
+            *column = column.mixed(Some(&tag));
+            continue;
+        }
 
         let mut filled = Column::new(FieldType::String);
         for row in 0..column.len() {
@@ -87,16 +90,17 @@ fn tag_value(key: &[u8], name: &[u8]) -> Option<Value> {
 fn columns(shape: &RowShape, key: &Bytes, rows: Rows) -> RowFrame {
     let len = rows.len();
     // If the rows already have exactly the wanted columns, take them without a copy.
-    let stored = rows.columns.iter().map(|column| ColumnSlot::Field(column.field, column.kind()));
+    let stored = rows.columns.iter().map(|column| (column.field, column.kind()));
     if shape.slots.len() == stored.len()
-        && stored.zip(&shape.slots).all(|(stored_slot, slot)| stored_slot == *slot)
+        && stored.zip(&shape.slots).all(|(field, slot)| slot.field() == Some(field))
     {
         let columns = rows.columns.into_iter().map(Column::from).collect();
         return RowFrame { columns, times: rows.times };
     }
 
     let columns = shape.slots.iter().map(|slot| match slot {
-        ColumnSlot::Field(id, kind) => {
+        ColumnSlot::FieldOrTag(None, kind, _) => Column::nulls(*kind, len),
+        ColumnSlot::Field(id, kind) | ColumnSlot::FieldOrTag(Some(id), kind, _) => {
             let found = rows.columns.binary_search_by_key(id, |column| column.field).ok();
             match found.and_then(|found| rows.columns.get(found)) {
                 Some(column) if column.kind() == *kind => Column::from(column.clone()),
@@ -155,6 +159,12 @@ pub(super) async fn computed(
         let column = match slot {
             ColumnSlot::Column(number, kind) => {
                 frame.columns.get(*number).map(|column| column.cast(kind.unwrap_or(column.kind())))
+            }
+            ColumnSlot::ColumnOrTag(number, kind) => frame.columns.get(*number).map(|column| {
+                if column.kind() == FieldType::String { column.clone() } else { column.cast(*kind) }
+            }),
+            ColumnSlot::TagOfColumn(number) => {
+                frame.columns.get(*number).map(|column| column.unmixed(FieldType::String))
             }
             ColumnSlot::Dimension(number) => {
                 group.get(*number).map(|value| Column::constant(&Value::String(value.clone()), len))

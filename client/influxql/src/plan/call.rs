@@ -228,8 +228,11 @@ impl PlannedCall {
             aggregate
         {
             let keys = arguments.iter().skip(1).take(keys);
-            call.keys =
-                keys.map(|key| variable(name, Some(key), scope)).collect::<Result<_, _>>()?;
+            let resolve = |key: &Expr| match key {
+                Expr::Name { name, cast } => Ok(scope.shown_variable(name, *cast)),
+                other => variable(name, Some(other), scope),
+            };
+            call.keys = keys.map(resolve).collect::<Result<_, _>>()?;
         }
         call.result = require_type(name, call.input, aggregate.result(call.input))?;
         call.aggregate = Some(aggregate);

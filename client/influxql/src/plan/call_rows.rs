@@ -20,7 +20,6 @@ use super::{
     refuse,
     resolve::SelectPlan,
     scope::SelectScope,
-    shared_names,
     shift::TimeShift,
     time::{self, StatementClock, is_time},
 };
@@ -139,18 +138,6 @@ impl CallRows {
             self.scope = Some(other_scope(measurement, &self.ignored, statement, expansion)?);
         }
 
-        for tag in self.ignored.iter() {
-            statement.note_if_shared(tag, expansion)?;
-        }
-        let own_scope = match &mut self.scope {
-            Some(other) => {
-                shared_names::look_up(expansion.conditions, other, expansion)?;
-                other
-            }
-            None => &mut *statement,
-        };
-        shared_names::look_up(&self.conditions, own_scope, expansion)?;
-
         let allowance = expansion.allowance;
         let scope = self.scope.as_ref().unwrap_or(statement);
         self.merges_series = self.finds_merged_series(scope, expansion)?;
@@ -160,9 +147,10 @@ impl CallRows {
 
         let kept = self.ignored.kept_conditions(expansion, statement)?;
         self.drops_condition = kept.len() < expansion.conditions.len();
+        self.check_ignored_tags(statement, expansion)?;
 
         let all = kept.into_iter().chain(&self.conditions);
-        let resolved = all.map(|conjunct| scope.resolved(conjunct, allowance));
+        let resolved = all.map(|conjunct| scope.resolved(conjunct, expansion));
         self.conditions = resolved.collect::<Result<_, _>>()?;
         Ok(())
     }

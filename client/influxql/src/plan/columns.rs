@@ -37,7 +37,8 @@ pub(super) struct ExpandedColumns {
 
 impl ExpandedColumns {
     /// Expands the select list. `is_grouped` says which tags a wildcard leaves out, because
-    /// `GROUP BY` has them. With `are_exact`, a field of a wildcard never falls back to a tag.
+    /// `GROUP BY` has them. With `are_exact`, a stored field of a wildcard never falls back to a
+    /// tag.
     pub(super) fn new(
         fields: &[Field],
         scope: &SelectScope,
@@ -133,11 +134,14 @@ impl ExpandedColumns {
             }
         }
         names.cold_sort();
+
+        // The column of a subquery is passed on with any values that it has taken from a tag.
+        let are_columns = scope.has_only_subqueries();
         names.into_iter().try_for_each(|(name, role)| {
             let cast = match (role, pattern) {
                 (NameRole::Tag, _) => Some(Cast::Tag),
                 (_, Expr::Wildcard(None) | Expr::Regex(_))
-                    if !are_exact && scope.tags.contains(name) =>
+                    if are_columns || (!are_exact && scope.tags.contains(name)) =>
                 {
                     None
                 }

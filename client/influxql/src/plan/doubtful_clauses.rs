@@ -11,11 +11,13 @@ use super::{
     refuse,
     resolve::SelectPlan,
     scope::{RowOrigin, SelectScope},
+    time::ALWAYS,
 };
 use crate::{
     ast::{Expr, Fill, Operator},
     error::Error,
     operator::AggregateFunction,
+    syntax::Name,
 };
 
 const SKIPPED_CHANGES: &str = "would miss a value that was written at a time which date_part() in the \
@@ -23,12 +25,29 @@ const SKIPPED_CHANGES: &str = "would miss a value that was written at a time whi
     date_part('hour', time) >= 6), or into an outer statement";
 
 const NOTHING_IGNORED: &str = "is the same without IGNORING, because the statement neither groups by those tags nor has a \
-     condition on them; check their spelling, or add them to GROUP BY";
+     condition on them; add them to GROUP BY";
 
 const ONE_LINE: &str = "would draw one line through the points of all series that it joins, and \
     not add their areas. Integrate each series in a subquery, as in SELECT sum(wh) / sum(wh \
     IGNORING room) FROM (SELECT integral(w, 1h) AS wh FROM power GROUP BY room) WHERE time > \
     now() - 1d GROUP BY room";
+
+/// Refuses a statement that can have no series, because all its calls have `IGNORING`.
+pub(super) fn check_makes_series(
+    calls: &[PlannedCall],
+    call_rows: &[CallRows],
+) -> Result<(), Error> {
+    let ignores =
+        |call: &PlannedCall| call.rows.is_some_and(|rows| !call_rows[rows].ignored.is_empty());
+    if !calls.is_empty() && calls.iter().all(ignores) {
+        refuse!(
+            "the statement would have no series, because a call with IGNORING creates no series \
+             by itself. Add a call without IGNORING, as in sum(kwh) / sum(kwh IGNORING room), or \
+             take the tag out of WHERE and GROUP BY instead"
+        );
+    }
+    Ok(())
+}
 
 impl SelectPlan {
     /// Refuses a call whose clauses make its number wrong. Returns why the call may mislead, if it
@@ -38,8 +57,10 @@ impl SelectPlan {
         call: &PlannedCall,
         dimensions: &[String],
     ) -> Result<Option<&'static str>, Error> {
-        let (Some(rows), Some(text)) = (call.rows, &call.text) else { return Ok(None) };
-        let rows = &self.call_rows[rows];
+        // Only a call with clauses has a position among them, and a text.
+        let Some(position) = call.rows else { return Ok(None) };
+        let Some(text) = &call.text else { return Ok(None) };
+        let rows = &self.call_rows[position];
 
         if self.repeats_for_others(rows) && rows.has_dates_of_statement() {
             refuse!("{text} {SKIPPED_CHANGES}");
@@ -64,6 +85,44 @@ impl SelectPlan {
 }
 
 impl CallRows {
+    /// Refuses `IGNORING` of a tag that no series has at any time, although they have others. It is
+    /// probably misspelt, and would make each share of a total 1. A call with `FROM` may ignore
+    /// tags that its measurement lacks.
+    pub(super) fn check_ignored_tags(
+        &self,
+        scope: &SelectScope,
+        expansion: &mut WildcardExpansion<'_>,
+    ) -> Result<(), Error> {
+        if self.measurement.is_some() {
+            return Ok(());
+        }
+
+        let select = expansion.select;
+        for tag in self.ignored.iter() {
+            // A tag that the statement names twice is no misspelling, and needs no lookup.
+            let is_tag = |expr: &Expr| matches!(expr, Expr::Name { name, .. } if name == tag);
+            let mut clauses = select.group_by.iter().chain(&select.condition);
+            if clauses.any(|clause| clause.find(&is_tag).is_some())
+                || scope.tags.contains(tag)
+                || scope.has_tag(tag, expansion)?
+                || !scope.has_tag_keys(&|keys| !keys.is_empty(), expansion)?
+            {
+                continue;
+            }
+
+            let lookups = &mut *expansion.lookups;
+            let mut at_any_time = WildcardExpansion { reach: &ALWAYS, lookups, ..*expansion };
+            if !scope.has_tag(tag, &mut at_any_time)? {
+                refuse!(
+                    "IGNORING {} would have no effect, because no series has that tag; SHOW TAG \
+                     KEYS lists the tags",
+                    Name(tag)
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Whether the statement has an `integral()`, and the call's `IGNORING` puts the rows of
     /// several series into one group. `scope` is that of the call.
     pub(super) fn finds_merged_series(

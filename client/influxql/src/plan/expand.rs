@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     annotations::is_sample_bits,
-    ast::{Cast, Expr, Fill, Matcher, Select},
+    ast::{Cast, Expr, Field, Fill, Matcher, Select},
     error::Error,
 };
 
@@ -40,6 +40,8 @@ pub(super) struct WildcardExpansion<'a> {
     pub(super) select: &'a Select,
     pub(super) conditions: &'a [Arc<WhereConjunct>],
     pub(super) is_subquery: bool,
+    /// Whether the outermost statement has `INTO`, and is no run of a continuous query.
+    pub(super) is_copy: bool,
     /// The times that the statement reads, including the windows that its functions look back at.
     pub(super) reach: &'a Range<i64>,
     pub(super) setting: PlanContext<'a>,
@@ -48,6 +50,18 @@ pub(super) struct WildcardExpansion<'a> {
 }
 
 impl WildcardExpansion<'_> {
+    /// Whether the statement is meant to store something for each field.
+    pub(super) fn copies_fields(&self) -> bool {
+        let has_wildcard = |field: &Field| field.expr.find_in_values(&is_wildcard).is_some();
+        self.is_copy && self.select.fields.iter().any(has_wildcard)
+    }
+
+    /// Whether the statement is meant to store each tag.
+    pub(super) fn copies_tags(&self) -> bool {
+        let selected = self.select.fields.iter().map(|field| &field.expr);
+        self.is_copy && selected.chain(&self.select.group_by).any(is_wildcard)
+    }
+
     /// Returns the measurements that a source matches. `all` has the measurements of the policy
     /// that `base_query` names.
     pub(super) fn measurements(
@@ -179,4 +193,8 @@ impl WildcardExpansion<'_> {
         let query = Query { from: self.reach.start, to: self.reach.end, ..query };
         self.lookups.ask(query, wanted, self.setting.budget)
     }
+}
+
+const fn is_wildcard(expr: &Expr) -> bool {
+    matches!(expr, Expr::Wildcard(_))
 }

@@ -45,11 +45,18 @@ impl IgnoredTags {
     /// statement.
     pub(super) fn kept_conditions<'a>(
         &self,
-        expansion: &WildcardExpansion<'a>,
+        expansion: &mut WildcardExpansion<'a>,
         scope: &SelectScope,
     ) -> Result<Vec<&'a Arc<WhereConjunct>>, Error> {
+        let mut shared = BTreeSet::new();
+        for name in self.iter() {
+            if scope.is_shared(name, expansion)? {
+                shared.insert(name);
+            }
+        }
+
         let is_field = |name: &str, cast: Option<Cast>| {
-            let may_be_tag = cast.is_none() && scope.is_shared(name);
+            let may_be_tag = cast.is_none() && shared.contains(name);
             !may_be_tag && matches!(scope.role(name, cast), NameRole::Field(_))
         };
         for name in &self.0 {

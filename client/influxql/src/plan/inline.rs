@@ -8,6 +8,8 @@
 //! Invariant: the aggregates get the same values as from the subquery's own stage. Only the order
 //! of their arrival differs.
 
+use quorate_protocol::schema::FieldType;
+
 use super::{
     build::RowDemand,
     input::BranchInput,
@@ -82,8 +84,8 @@ impl BranchInput<'_> {
         let mut columns = Vec::new();
         for slot in &mut shape.slots {
             // The scan has the groups of the outer statement, and not the dimensions of the
-            // subquery.
-            if matches!(slot, ColumnSlot::Dimension(_)) {
+            // subquery. Nor does it read the fields that only make a row with a tag's value.
+            if matches!(slot, ColumnSlot::Dimension(_) | ColumnSlot::TagOfColumn(_)) {
                 return Ok(None);
             }
             if let (Some(mut column), ColumnSlot::Column(number, _)) =
@@ -136,9 +138,13 @@ impl SelectPlan {
     }
 }
 
-/// Whether a variable is a field, and has no tag's value in the rows that the others bring.
+/// Whether a variable is a field, and gives an aggregate no tag's value in the rows that the others
+/// bring. An aggregate of numbers or booleans takes none.
 const fn is_null_without_field(variable: &ResolvedVariable, all: &[ResolvedVariable]) -> bool {
-    matches!(variable.role, NameRole::Field(_)) && (!variable.falls_back_to_tag || all.len() == 1)
+    match variable.role {
+        NameRole::Field(FieldType::String) => !variable.falls_back_to_tag || all.len() == 1,
+        role => matches!(role, NameRole::Field(_)),
+    }
 }
 
 /// Whether an expression is null in each row that has none of the fields which it reads.

@@ -159,10 +159,15 @@ impl BranchInput<'_> {
         let mut fields = BTreeSet::new();
         let mut slot = |variable: &ResolvedVariable, absent: Option<Value>| match variable.role {
             NameRole::Field(kind) => {
-                field(measurement, &variable.name, kind).map_or(ColumnSlot::Null, |field| {
-                    fields.insert(field.name.clone());
-                    ColumnSlot::Field(field.id, kind)
-                })
+                let stored = field(measurement, &variable.name, kind);
+                fields.extend(stored.map(|field| field.name.clone()));
+
+                let id = stored.map(|field| field.id);
+                if variable.falls_back_to_tag {
+                    ColumnSlot::FieldOrTag(id, kind, escaped(&variable.name))
+                } else {
+                    id.map_or(ColumnSlot::Null, |id| ColumnSlot::Field(id, kind))
+                }
             }
             NameRole::Tag | NameRole::Unknown => ColumnSlot::Tag(escaped(&variable.name), absent),
         };
@@ -170,15 +175,10 @@ impl BranchInput<'_> {
         let mut slots: Vec<ColumnSlot> = all.map(|variable| slot(variable, None)).collect();
 
         // Functions do not take the tags of stored series.
-        let arguments = slots.iter_mut().take(self.arguments.len());
-        arguments
-            .filter(|slot| matches!(slot, ColumnSlot::Tag(..)))
-            .for_each(|slot| *slot = ColumnSlot::Null);
-        if !slots
-            .iter()
-            .take(self.deciding_columns())
-            .any(|slot| matches!(slot, ColumnSlot::Field(..)))
-        {
+        for slot in slots.iter_mut().take(self.arguments.len()) {
+            *slot = slot.field().map_or(ColumnSlot::Null, |(id, kind)| ColumnSlot::Field(id, kind));
+        }
+        if slots.iter().take(self.deciding_columns()).all(|slot| slot.field().is_none()) {
             return Ok(None);
         }
 
@@ -196,8 +196,7 @@ impl BranchInput<'_> {
         let empty = Some(Value::String(Bytes::new()));
         let mut tested = |variable: &ResolvedVariable| slot(variable, empty.clone());
         let selector = self.shape(Vec::new(), &on_tags, plan, &mut tested)?;
-        let mut shape = self.shape(slots, &on_rows, plan, &mut tested)?;
-        shape.tag_fallbacks.extend(tag_fallbacks(self.variables, self.arguments.len()));
+        let shape = self.shape(slots, &on_rows, plan, &mut tested)?;
 
         // An empty list asks for all fields.
         if !fit_request(&fields) {
@@ -286,7 +285,7 @@ impl BranchInput<'_> {
             let dimension = dimensions.get(&variable.name).copied().map(ColumnSlot::Dimension);
             let column = columns
                 .get(&variable.name)
-                .map(|position| ColumnSlot::Column(*position, variable.role.kind()));
+                .and_then(|position| column_slot(variable, inner, *position));
             match variable.role {
                 NameRole::Field(_) => column,
                 NameRole::Tag => dimension.or(column),
@@ -372,21 +371,28 @@ impl BranchInput<'_> {
         }));
         Ok(RowShape {
             slots,
-            tag_fallbacks: tag_fallbacks(&tested.list, kept).collect(),
             kept,
             filter: (!conjuncts.is_empty()).then(|| joined(conjuncts, false)),
         })
     }
 }
 
-/// Returns the slot and the escaped tag key of each variable that falls back to a tag. The slots of
-/// the variables begin at `first_slot`.
-fn tag_fallbacks(
-    variables: &[ResolvedVariable],
-    first_slot: usize,
-) -> impl Iterator<Item = (usize, Bytes)> {
-    let slots = (first_slot..).zip(variables).filter(|(_, variable)| variable.falls_back_to_tag);
-    slots.map(|(slot, variable)| (slot, escaped(&variable.name)))
+/// Returns the slot in which a variable reads the column of a subquery at `position`, unless that
+/// has no value for it.
+fn column_slot(
+    variable: &ResolvedVariable,
+    inner: &SelectPlan,
+    position: usize,
+) -> Option<ColumnSlot> {
+    let may_be_mixed = inner.non_text_kind(position).is_some();
+    match variable.role {
+        NameRole::Tag if may_be_mixed => Some(ColumnSlot::TagOfColumn(position)),
+        NameRole::Field(FieldType::String) if may_be_mixed => None,
+        NameRole::Field(kind) if may_be_mixed && variable.falls_back_to_tag => {
+            Some(ColumnSlot::ColumnOrTag(position, kind))
+        }
+        role => Some(ColumnSlot::Column(position, role.kind())),
+    }
 }
 
 /// Whether the names of these fields fit into a request. They count twice, because a pick repeats

@@ -85,6 +85,11 @@ impl SelectPlan {
             .collect()
     }
 
+    /// The type of a column of numbers or booleans. Any string in such a column is a tag's value.
+    pub(crate) fn non_text_kind(&self, column: usize) -> Option<FieldType> {
+        self.outputs.roles.get(column)?.kind().filter(|kind| *kind != FieldType::String)
+    }
+
     /// The stored measurements of the statement and of its subqueries.
     fn stored_measurements(&self) -> Vec<&Measurement> {
         let each = self.scope.origins.iter().flat_map(|origin| match origin {

@@ -11,6 +11,7 @@ use super::{
     build::RowDemand,
     call::PlannedCall,
     condition::WhereConjunct,
+    expand::WildcardExpansion,
     input::NAME,
     resolve::SelectPlan,
     scope::{NameRole, RowOrigin, SelectScope},
@@ -24,23 +25,14 @@ use crate::{
     syntax::{Name, shorten},
 };
 
-const ONLY_IGNORING: &str = "the statement has no series, because a call with IGNORING creates no \
-    series by itself. Add a call without IGNORING, as in sum(kwh) / sum(kwh IGNORING room), or \
-    take the tag out of \
-    WHERE and GROUP BY instead";
-
 const ONLY_TAGS: &str = "the statement has no rows, because its CASE or coalesce() reads no field; select a field beside it, \
      or count with a condition in the call, as in count(ms WHERE status = '500')";
 
 impl SelectPlan {
     /// Returns the reason if the statement's additions keep it from ever having a row.
     pub(super) fn why_no_rows(&self) -> Option<&'static str> {
-        let calls = &self.outputs.calls;
-        if !calls.is_empty() {
-            let ignores = |call: &PlannedCall| {
-                call.rows.is_some_and(|rows| !self.call_rows[rows].ignored.is_empty())
-            };
-            return calls.iter().all(ignores).then_some(ONLY_IGNORING);
+        if !self.outputs.calls.is_empty() {
+            return None;
         }
 
         let chooses = self
@@ -56,9 +48,7 @@ impl SelectPlan {
 
     /// Returns a message if `GROUP BY` names a field, which divides no series.
     pub(super) fn why_one_group(&self) -> Option<String> {
-        let scope = &self.scope;
-        let field = self.tags.iter().find(|name| scope.is_field(name) && !scope.is_shared(name))?;
-        let field = Name(field);
+        let field = Name(self.tags.get(usize::from(self.grouped_field?))?);
         Some(shorten(format_args!(
             "GROUP BY takes only tags, but {field} is a field, so the points of all its values are \
              in one group. Choose one of its values with WHERE, or write it as a tag"
@@ -118,6 +108,20 @@ impl PlannedCall {
             doubt,
         })
     }
+}
+
+/// Returns the position of the first key of `GROUP BY` that is a field, and no tag.
+pub(super) fn grouped_field(
+    keys: &[String],
+    scope: &SelectScope,
+    expansion: &mut WildcardExpansion<'_>,
+) -> Result<Option<u16>, Error> {
+    for (position, key) in (0..=u16::MAX).zip(keys) {
+        if scope.is_field(key) && !scope.has_tag(key, expansion)? {
+            return Ok(Some(position));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the names in some conditions that can only be tags in `scope`.

@@ -4,7 +4,7 @@
 //! followed by the plain fields and tags (the *variables*). A statement has both kinds only if its
 //! single call is a selector.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{borrow::Cow, collections::HashMap, sync::Arc};
 
 use chrono_tz::Tz;
 use quorate_protocol::schema::FieldType;
@@ -12,11 +12,13 @@ use quorate_protocol::schema::FieldType;
 use super::{
     call::PlannedCall,
     call_rows::CallRows,
+    expand::WildcardExpansion,
     grouping::GroupByWindows,
     lower::{date_part, is_scalar, lower},
     missing_tags::{EnclosingClause, converted},
     refuse,
     scope::{NameRole, ResolvedVariable, SelectScope},
+    shared_names,
     time::is_time,
 };
 use crate::{
@@ -99,7 +101,11 @@ impl OutputContext<'_> {
 }
 
 impl SelectOutputs {
-    pub(super) fn new(fields: &[Field], context: OutputContext<'_>) -> Result<Self, Error> {
+    pub(super) fn new(
+        fields: &[Field],
+        context: OutputContext<'_>,
+        expansion: &mut WildcardExpansion<'_>,
+    ) -> Result<Self, Error> {
         let OutputContext { scope, zone, .. } = context;
         let mut outputs = Self::default();
         let mut numbers = HashMap::new();
@@ -120,10 +126,11 @@ impl SelectOutputs {
         }
 
         let has_rows = matches!(&outputs.calls[..], [only] if only.is_selector());
+        let sees_fields = has_rows || outputs.calls.is_empty();
 
-        // Lowers a name or a call to the input column that holds its values. `has_choice` says
-        // whether the selected expression has `CASE` or `coalesce`.
-        let mut leaf = |expr: &Expr, has_choice: bool| match expr {
+        // Lowers a name or a call to the input column that holds its values. `column` is the
+        // selected expression, and `has_choice` says whether that has `CASE` or `coalesce`.
+        let mut leaf = |expr: &Expr, column: &Expr, has_choice: bool| match expr {
             Expr::Name { name, .. } if has_choice && name == "time" => {
                 refuse!(
                     "CASE and coalesce() can use time only through date_part(), as in \
@@ -153,7 +160,12 @@ impl SelectOutputs {
                 {
                     return Ok(tag);
                 }
-                let number = outputs.variables.number(scope.variable(name, *cast));
+
+                let variable = match column {
+                    Expr::Name { .. } => scope.shown_variable(name, *cast),
+                    _ => scope.variable(name, *cast),
+                };
+                let number = outputs.variables.number(variable);
                 Ok(ColumnExpression::Column(outputs.calls.len() + number))
             }
             _ => Ok(numbers
@@ -164,8 +176,13 @@ impl SelectOutputs {
         let chooses = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if is_choice(name));
         let expressions = fields.iter().map(|field| {
             let has_choice = field.expr.find(&chooses).is_some();
-            lower(&converted(&field.expr, EnclosingClause::Column, scope), &mut |expr| {
-                leaf(expr, has_choice)
+            let mut column = Cow::Borrowed(&field.expr);
+            if has_choice && sees_fields {
+                shared_names::resolve_column(column.to_mut(), scope, expansion)?;
+            }
+
+            lower(&converted(&column, EnclosingClause::Column, scope), &mut |expr| {
+                leaf(expr, &column, has_choice)
             })
         });
         let mut expressions = expressions.collect::<Result<Vec<_>, Error>>()?;

@@ -19,16 +19,17 @@ use super::{
     call_rows::CallRows,
     columns::{ExpandedColumns, selects_tags},
     condition::WhereConjunct,
-    dates,
+    dates, doubtful_clauses,
     empty_windows::{EmptyWindows, RowDestination},
     expand::WildcardExpansion,
     grouping::{self, GroupByWindows, is_pattern},
     lookups::PlannerLookups,
+    missing_values,
     outputs::{OutputContext, SelectOutputs},
     ranking::{RankingCandidates, SeriesRanking},
     refuse,
     scope::{NameRole, SelectScope},
-    seed, shared_names,
+    seed,
     time::{self, ALWAYS, StatementClock, intersect},
 };
 use crate::{
@@ -48,6 +49,8 @@ pub(crate) struct SelectPlan {
     pub(crate) tag_columns: Vec<usize>,
     /// The tag keys of `GROUP BY`, in order.
     pub(crate) tags: Vec<String>,
+    /// The position of the first of those keys that is only a field, and so divides no series.
+    pub(super) grouped_field: Option<u16>,
     pub(crate) descending: bool,
     /// The order of the series by a value. If it is set, it applies `SLIMIT` and `SOFFSET`, and
     /// `series` does not.
@@ -210,20 +213,19 @@ impl SelectPlan {
             select,
             conditions: &conditions,
             is_subquery: outer.is_subquery,
+            is_copy: outer.is_stored && !outer.is_continuous,
             reach: &inherited.reach,
             setting,
             allowance: outer.allowance,
             lookups,
         };
-        let mut scope = Self::scope(&mut expansion, &inherited, &mut call_rows)?;
+        let scope = Self::scope(&mut expansion, &inherited, &mut call_rows)?;
 
         let tags = grouping::tags(&select.group_by, &scope, outer.allowance)?;
-        for tag in &tags {
-            scope.note_if_shared(tag, &mut expansion)?;
-        }
+        let grouped_field = missing_values::grouped_field(&tags, &scope, &mut expansion)?;
 
-        let resolved = conditions.iter().map(|conjunct| scope.resolved(conjunct, outer.allowance));
-        let conditions = resolved.collect::<Result<Vec<_>, _>>()?;
+        let resolved = conditions.iter().map(|conjunct| scope.resolved(conjunct, &mut expansion));
+        let resolved = resolved.collect::<Result<Vec<_>, _>>()?;
 
         let groups_all = select.group_by.iter().any(is_pattern);
         let is_grouped = |tag: &str| {
@@ -244,8 +246,9 @@ impl SelectPlan {
             tags: &tags,
             groups_by_pattern: groups_all,
         };
-        let outputs = SelectOutputs::new(&columns.fields, output_context)?;
+        let outputs = SelectOutputs::new(&columns.fields, output_context, &mut expansion)?;
         outputs.check(select, windows)?;
+        doubtful_clauses::check_makes_series(&outputs.calls, &call_rows)?;
         seed::check_calls(&call_rows, outer.descending)?;
         if longest_reach.is_some() {
             seed::check(&outputs, windows, outer.descending)?;
@@ -272,6 +275,7 @@ impl SelectPlan {
             tag_columns: columns.keys.into_iter().filter(is_tag).collect(),
             time: columns.time.unwrap_or_else(|| "time".to_owned()),
             tags,
+            grouped_field,
             descending: outer.descending,
             ranking,
             scope,
@@ -279,7 +283,7 @@ impl SelectPlan {
             zone,
             outputs,
             times,
-            conditions,
+            conditions: resolved,
             windows,
             fill: select.fill,
             empty_windows: EmptyWindows::AsFilled,
@@ -333,7 +337,6 @@ impl SelectPlan {
         if selects_tags(&select.fields) || select.group_by.iter().any(is_pattern) {
             scope.add_tag_keys(expansion)?;
         }
-        shared_names::look_up(expansion.conditions, &mut scope, expansion)?;
 
         for rows in call_rows.iter_mut() {
             rows.resolve(&mut scope, expansion)?;

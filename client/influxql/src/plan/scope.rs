@@ -2,8 +2,8 @@
 //! means in them.
 //!
 //! Invariant: a name is a field if any source has such a field, and may otherwise be a tag. The
-//! schema lists all fields, so the cluster is asked for tag keys only to expand a wildcard, or if a
-//! statement uses the name of a field as it would use a tag.
+//! schema lists all fields, so the cluster is asked for tag keys only to expand a wildcard, or if
+//! the meaning of a statement depends on whether a tag exists.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,14 +16,8 @@ use quorate_client::Query;
 use quorate_protocol::{map::Measurement, schema::FieldType};
 
 use super::{
-    absent,
-    allowance::{NAME_BYTES, PlanningAllowance},
-    condition::WhereConjunct,
-    expand::WildcardExpansion,
-    grouping::span,
-    kinds::FieldTypesByName,
-    resolve::SelectPlan,
-    shared_names,
+    absent, allowance::NAME_BYTES, condition::WhereConjunct, expand::WildcardExpansion,
+    grouping::span, kinds::FieldTypesByName, refuse, resolve::SelectPlan, shared_names,
     time::intersect,
 };
 use crate::{
@@ -95,8 +89,6 @@ pub(super) struct SelectScope {
     kinds: FieldTypesByName,
     /// The tags that subqueries group by, and the tag keys of measurements if they were asked for.
     pub(super) tags: BTreeSet<String>,
-    /// The fields that were found to be tags too.
-    shared_names: BTreeSet<String>,
     /// The time range for which tag keys were looked up, and all keys that the statement then knew.
     pub(super) listed_tags: Option<(Range<i64>, Arc<BTreeSet<String>>)>,
     /// A time range that contains all rows; `None` if there are no rows at all.
@@ -127,6 +119,7 @@ impl SelectScope {
         // Charge the names twice, because the answer keeps a second set of them.
         allowance.hold(QUERY_BYTES + 2 * NAME_BYTES * measurements.len())?;
         let no_fields = BTreeSet::new();
+        let is_copied = expansion.copies_fields();
 
         for measurement in &measurements {
             self.measurements.insert(measurement.name.clone());
@@ -157,6 +150,10 @@ impl SelectScope {
             };
             allowance.spend(fields.len())?;
             for field in fields {
+                if is_copied {
+                    check_copied_name("field", &field.name)?;
+                }
+
                 let name = String::from_utf8_lossy(&field.name);
                 let role =
                     NameRole::Field(setting.kinds.get(&*name).copied().unwrap_or(field.kind));
@@ -203,8 +200,13 @@ impl SelectScope {
             if measurements.is_empty() {
                 continue;
             }
+            let is_copied = expansion.copies_tags();
             let keys = expansion.tag_keys(query, measurements)?;
             allowance.spend(keys.len())?;
+            if is_copied {
+                keys.iter().try_for_each(|key| check_copied_name("tag", key))?;
+            }
+
             for key in keys.iter().map(|key| String::from_utf8_lossy(key)) {
                 if !self.tags.contains(&*key) {
                     allowance.hold(NAME_BYTES + key.len())?;
@@ -223,42 +225,46 @@ impl SelectScope {
         name: &str,
         expansion: &mut WildcardExpansion<'_>,
     ) -> Result<bool, Error> {
+        self.has_tag_keys(&|keys| keys.contains(name.as_bytes()), expansion)
+    }
+
+    /// Whether the tag keys that some source has at the times that are read pass a test.
+    pub(super) fn has_tag_keys(
+        &self,
+        test: &dyn Fn(&BTreeSet<Bytes>) -> bool,
+        expansion: &mut WildcardExpansion<'_>,
+    ) -> Result<bool, Error> {
         let mut is_found = false;
         for origin in &self.origins {
             expansion.allowance.spend(1)?;
             is_found |= match origin {
-                RowOrigin::Subquery(plan) => plan.scope.has_tag(name, expansion)?,
+                RowOrigin::Subquery(plan) => plan.scope.has_tag_keys(test, expansion)?,
                 RowOrigin::Stored(query, measurements) => {
                     expansion.allowance.spend(measurements.len())?;
                     !measurements.is_empty()
                         && !expansion.reach.is_empty()
-                        && expansion.tag_keys(query, measurements)?.contains(name.as_bytes())
+                        && test(expansion.tag_keys(query, measurements)?)
                 }
             };
         }
         Ok(is_found)
     }
 
-    /// Records a name if it is both a field and a tag.
-    pub(super) fn note_if_shared(
-        &mut self,
+    /// Whether a name is both a field and a tag. For a field, this needs a lookup.
+    pub(super) fn is_shared(
+        &self,
         name: &str,
         expansion: &mut WildcardExpansion<'_>,
-    ) -> Result<(), Error> {
-        if self.is_field(name) && !self.is_shared(name) && self.has_tag(name, expansion)? {
-            expansion.allowance.hold(NAME_BYTES + name.len())?;
-            self.shared_names.insert(name.to_owned());
-        }
-        Ok(())
-    }
-
-    /// Whether [`Self::note_if_shared`] has recorded this name.
-    pub(super) fn is_shared(&self, name: &str) -> bool {
-        self.shared_names.contains(name)
+    ) -> Result<bool, Error> {
+        Ok(self.is_field(name) && self.has_tag(name, expansion)?)
     }
 
     pub(super) fn is_field(&self, name: &str) -> bool {
         matches!(self.column(name), Some(NameRole::Field(_)))
+    }
+
+    pub(super) fn has_only_subqueries(&self) -> bool {
+        self.origins.iter().all(|origin| matches!(origin, RowOrigin::Subquery(_)))
     }
 
     /// Whether a subquery can have rows of this measurement.
@@ -295,21 +301,28 @@ impl SelectScope {
         }
     }
 
+    /// Resolves a name whose values are computed with, and so must have one type.
     pub(super) fn variable(&self, name: &str, cast: Option<Cast>) -> ResolvedVariable {
         let role = self.role(name, cast);
-        // A column has one type, so only a column of strings can hold a tag's value.
         let falls_back_to_tag = cast.is_none() && role == NameRole::Field(FieldType::String);
         ResolvedVariable { name: name.to_owned(), role, falls_back_to_tag }
     }
 
-    /// Returns a condition in which absent fields and shared names are spelled out.
+    /// Resolves a name whose values are only passed on. A tag's value can then stand in for a field
+    /// of any type.
+    pub(super) fn shown_variable(&self, name: &str, cast: Option<Cast>) -> ResolvedVariable {
+        let falls_back_to_tag = cast.is_none() && self.is_field(name);
+        ResolvedVariable { falls_back_to_tag, ..self.variable(name, cast) }
+    }
+
+    /// Returns a condition in which shared names and absent fields are spelled out.
     pub(super) fn resolved(
         &self,
         conjunct: &Arc<WhereConjunct>,
-        allowance: &PlanningAllowance,
+        expansion: &mut WildcardExpansion<'_>,
     ) -> Result<Arc<WhereConjunct>, Error> {
-        let conjunct = absent::resolved(Arc::clone(conjunct), self, allowance)?;
-        shared_names::resolved(conjunct, self, allowance)
+        let conjunct = shared_names::resolved(conjunct, self, expansion)?;
+        absent::resolved(conjunct, self, expansion.allowance)
     }
 
     /// Widens the extent for calls that move rows later by these offsets, in ns.
@@ -330,6 +343,19 @@ impl SelectScope {
         let all = self.extent.take().into_iter().chain(more.filter(|more| !more.is_empty()));
         self.extent = all.reduce(|one, other| one.start.min(other.start)..one.end.max(other.end));
     }
+}
+
+/// Refuses a name that a wildcard cannot stand for, because a copy would silently lack it.
+fn check_copied_name(what: &str, name: &[u8]) -> Result<(), Error> {
+    if str::from_utf8(name).is_err() {
+        refuse!(
+            "INTO cannot copy the {what} \"{}\", because its name is not UTF-8. Copy its \
+             measurement with 'quorate export' and 'quorate write', or name the other fields and \
+             tags instead of *",
+            name.escape_ascii()
+        );
+    }
+    Ok(())
 }
 
 /// Finds a measurement among those that are ordered by name.

@@ -260,8 +260,7 @@ impl ScanNode {
     /// Returns the fields that the scan expects, if its query names none and so reads all. Its
     /// pushdown is valid only as long as the nodes return no other field.
     pub(crate) fn expected_fields(&self) -> Option<BTreeSet<FieldId>> {
-        let id =
-            |slot: &ColumnSlot| if let ColumnSlot::Field(id, _) = slot { Some(*id) } else { None };
+        let id = |slot: &ColumnSlot| slot.field().map(|(id, _)| id);
         let assumes_no_others = self.query.fields.is_empty() && self.shape.filter.is_none();
         assumes_no_others.then(|| self.shape.slots.iter().filter_map(id).collect())
     }
@@ -305,9 +304,6 @@ pub(crate) enum RegroupFeed {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RowShape {
     pub(crate) slots: Vec<ColumnSlot>,
-    /// The slots of stored fields whose nulls are replaced by a tag of the series, each with the
-    /// escaped key of that tag.
-    pub(crate) tag_fallbacks: Vec<(usize, Bytes)>,
     /// How many slots are kept. The others are read only by the filter.
     pub(crate) kept: usize,
     /// The part of `WHERE` that could not be pushed down.
@@ -319,15 +315,32 @@ pub(crate) struct RowShape {
 pub(crate) enum ColumnSlot {
     /// A stored field, in this type.
     Field(FieldId, FieldType),
+    /// The same, if the measurement has the field. A row without it gets the series' tag with this
+    /// escaped key, which makes a column of numbers or booleans [mixed](crate::column::mixed).
+    FieldOrTag(Option<FieldId>, FieldType, Bytes),
     /// A tag of the series, by its escaped key, and the default value for a series that lacks it.
     Tag(Bytes, Option<Value>),
     /// A column of a subquery, in this type if it has to have one.
     Column(usize, Option<FieldType>),
+    /// A subquery's column of numbers or booleans, in this type unless it is mixed.
+    ColumnOrTag(usize, FieldType),
+    /// The tag's values in such a column.
+    TagOfColumn(usize),
     /// One of the dimensions of a subquery.
     Dimension(usize),
     /// The same text in every row.
     Text(Bytes),
     Null,
+}
+
+impl ColumnSlot {
+    /// The stored field that the slot reads, and the type in which it does.
+    pub(crate) const fn field(&self) -> Option<(FieldId, FieldType)> {
+        match self {
+            Self::Field(id, kind) | Self::FieldOrTag(Some(id), kind, _) => Some((*id, *kind)),
+            _ => None,
+        }
+    }
 }
 
 /// The work that is done on the rows of a group.

@@ -48,6 +48,8 @@ pub(super) async fn run(
             let cell = |column: &crate::Column| match column.value(row) {
                 Some(Value::Float(value)) => format!("{value:?}"),
                 Some(Value::Integer(value)) => value.to_string(),
+                Some(Value::Unsigned(value)) => format!("{value}u"),
+                Some(Value::Boolean(value)) => value.to_string(),
                 Some(Value::String(text)) => super::super::text(&text),
                 _ => "-".to_owned(),
             };
@@ -264,7 +266,8 @@ async fn repeated_results_count_as_memory() {
     let little = || Limits { memory_bytes: 320 << 10, ..Limits::default() };
     let text = |tag: &str| {
         format!(
-            "SELECT sum(v) / sum(v IGNORING {tag}) FROM m WHERE time >= 0 AND time < 100s GROUP BY time(1s), cpu, host"
+            "SELECT sum(v) / sum(v IGNORING {tag}) FROM m WHERE time >= 0 AND time < 100s AND other = '' \
+             GROUP BY time(1s), cpu, host"
         )
     };
 

@@ -63,6 +63,22 @@ async fn into_copies_each_measurement_in_its_own_types() {
 }
 
 #[tokio::test]
+async fn into_refuses_a_wildcard_that_would_leave_out_a_name_that_is_not_utf8() {
+    for (line, cause) in [
+        (&b"m,at=a v=1,h\xf6he=2 1"[..], r#"the field "h\xf6he""#),
+        (b"m,t\xfcr=a v=1 1", r#"the tag "t\xfcr""#),
+    ] {
+        let memory = stored(line).await;
+        let copy = ask(&memory, "SELECT * INTO copy.:MEASUREMENT FROM /.*/ GROUP BY *").await;
+        assert!(copy.as_ref().is_err_and(|error| error.contains(cause)), "{copy:?}");
+        assert!(content(&memory, "copy").await.is_empty());
+
+        ask(&memory, "SELECT * FROM m GROUP BY *").await.unwrap();
+        assert_eq!(ask(&memory, "SELECT v INTO copy.m FROM m").await.unwrap(), ["0 [Integer(1)]"]);
+    }
+}
+
+#[tokio::test]
 async fn into_selects_the_same_rows_as_a_plain_statement() {
     let memory = stored(MIXED).await;
     // `on` must not be taken for a missing tag in the measurements that lack it, and strings have

@@ -105,8 +105,7 @@ async fn a_call_with_ignoring_is_repeated_in_the_series_of_the_others() {
     .await;
 
     let misspelt = "SELECT sum(kwh), integral(kwh IGNORING rom) FROM meter GROUP BY room";
-    let (_, message) = answer(&household().await, misspelt).await;
-    assert!(message.is_some_and(|message| message.contains("check their spelling")));
+    assert!(refusal(&household().await, misspelt).await.contains("no series has that tag"));
 }
 
 #[tokio::test]
@@ -345,19 +344,10 @@ async fn a_message_names_the_call_without_a_value_and_the_cause() {
         assert!(message.starts_with(call) && message.contains(cause), "{text}: {message}");
     }
 
-    for (text, cause) in [
-        ("SELECT sum(kwh IGNORING room) FROM meter GROUP BY room", "creates no series"),
-        (
-            "SELECT sum(x) FROM (SELECT CASE WHEN room = 'hall' THEN 1 ELSE 0 END AS x FROM meter)",
-            "reads no field",
-        ),
-    ] {
-        let (rows, message) = answer(&source, text).await;
-        assert!(
-            rows.is_empty() && message.is_some_and(|message| message.contains(cause)),
-            "{text}"
-        );
-    }
+    let text =
+        "SELECT sum(x) FROM (SELECT CASE WHEN room = 'hall' THEN 1 ELSE 0 END AS x FROM meter)";
+    let (rows, message) = answer(&source, text).await;
+    assert!(rows.is_empty() && message.is_some_and(|message| message.contains("reads no field")));
 }
 
 #[tokio::test]
@@ -386,16 +376,32 @@ async fn a_price_that_the_statement_hides_by_its_date_is_refused() {
 }
 
 #[tokio::test]
+async fn ignoring_that_cannot_be_meant_is_refused() {
+    let source = household().await;
+    let share = "SELECT sum(kwh) / sum(kwh IGNORING";
+    for (text, cause) in [
+        (format!("{share} rooms) FROM meter GROUP BY room"), "IGNORING rooms would have no effect"),
+        (format!("{share} Room) FROM meter WHERE room = 'hall'"), "no series has that tag"),
+        (format!("{share} room, flor) FROM meter GROUP BY *"), "IGNORING flor would"),
+        ("SELECT sum(kwh IGNORING room) FROM meter GROUP BY room".to_owned(), "creates no series"),
+    ] {
+        assert!(refusal(&source, &text).await.contains(cause), "{text}");
+    }
+
+    // A dashboard may show a time before the tag was introduced, or one without any series.
+    let text = format!("{share} room) FROM meter WHERE time < 9 GROUP BY *");
+    let later_tag = "meter,host=a kwh=2 1\nmeter,host=a,room=hall kwh=1 9000000000000000";
+    for (lines, expected) in [(later_tag, "a 1.0"), ("meter,host=a kwh=1 9000000000000000", "")] {
+        assert_eq!(answer(&annotations::stored(lines).await, &text).await.0, expected);
+    }
+}
+
+#[tokio::test]
 async fn ignoring_without_an_effect_gets_a_warning() {
     let source = household().await;
-    for text in [
-        "SELECT sum(kwh) / sum(kwh IGNORING rooms) FROM meter GROUP BY room",
-        "SELECT sum(kwh) / sum(kwh IGNORING Room) FROM meter WHERE room = 'hall'",
-        "SELECT sum(kwh) / sum(kwh IGNORING room) FROM meter",
-    ] {
-        let message = answer(&source, text).await.1.expect(text);
-        assert!(message.contains("is the same without IGNORING"), "{text}: {message}");
-    }
+    let text = "SELECT sum(kwh) / sum(kwh IGNORING room) FROM meter";
+    let message = answer(&source, text).await.1.expect(text);
+    assert!(message.contains("is the same without IGNORING"), "{message}");
 
     check(&[
         ("SELECT sum(kwh) * last(eur FROM price IGNORING room) FROM meter", "8.0"),

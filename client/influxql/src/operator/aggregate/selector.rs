@@ -23,7 +23,7 @@ use super::{
     AggregateOutput, WindowAccumulator, WindowRowRun, table_bytes, table_growth, tree_bytes,
 };
 use crate::{
-    column::BUFFER_BYTES,
+    column::{BUFFER_BYTES, mixed},
     operator::key::{ValueSortKey, each_rank},
 };
 
@@ -201,7 +201,7 @@ impl BestRows {
         row.beside
             .iter()
             .take(self.keys)
-            .map(|value| value.clone().map(ValueSortKey::from))
+            .map(|value| value.clone().map(mixed::decode).map(ValueSortKey::from))
             .collect()
     }
 
