@@ -123,6 +123,11 @@ impl Matcher {
     #[must_use]
     pub fn rows(&self, series: &[u8], rows: &Rows) -> Vec<bool> {
         let list = |parts: &[Self], decisive: bool| {
+            // If the tags alone decide the list, its fields need no test.
+            if let Some(verdict) = self.decide(series) {
+                return vec![verdict; rows.len()];
+            }
+
             let mut verdicts = vec![!decisive; rows.len()];
             for part in parts {
                 for (verdict, part) in verdicts.iter_mut().zip(part.rows(series, rows)) {
