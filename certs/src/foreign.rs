@@ -8,14 +8,15 @@
 use std::sync::Arc;
 
 use rustls::{
-    ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
     client::{
         WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::aws_lc_rs,
+    crypto::{WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls13_signature_with_raw_key},
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use x509_parser::x509::SubjectPublicKeyInfo;
 
 /// The configuration of a client that trusts these certificates, both as roots and as the
 /// certificates of servers. Returns `None` if none of them can be read.
@@ -25,7 +26,11 @@ pub fn client_config(trusted: Vec<CertificateDer<'static>>) -> Option<ClientConf
     let provider = Arc::new(aws_lc_rs::default_provider());
     roots.add_parsable_certificates(trusted.iter().cloned());
     let by_roots = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
-    let verifier = Arc::new(SelfSignedVerifier { trusted, by_roots: by_roots.build().ok()? });
+    let verifier = Arc::new(SelfSignedVerifier {
+        trusted,
+        by_roots: by_roots.build().ok()?,
+        algorithms: provider.signature_verification_algorithms,
+    });
     // The default provider supports the default versions.
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
@@ -38,6 +43,26 @@ pub fn client_config(trusted: Vec<CertificateDer<'static>>) -> Option<ClientConf
 struct SelfSignedVerifier {
     trusted: Vec<CertificateDer<'static>>,
     by_roots: Arc<WebPkiServerVerifier>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl SelfSignedVerifier {
+    fn is_pinned(&self, certificate: &CertificateDer<'_>) -> bool {
+        self.trusted.iter().any(|trusted| trusted.as_ref() == certificate.as_ref())
+    }
+
+    /// The public key of a pinned certificate. rustls reads keys only from certificates of X.509
+    /// version 3, but `openssl x509 -req` makes version 1.
+    fn pinned_key<'c>(
+        &self,
+        certificate: &'c CertificateDer<'_>,
+    ) -> Option<SubjectPublicKeyInfo<'c>> {
+        if !self.is_pinned(certificate) {
+            return None;
+        }
+        let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+        Some(parsed.tbs_certificate.subject_pki)
+    }
 }
 
 impl ServerCertVerifier for SelfSignedVerifier {
@@ -49,7 +74,7 @@ impl ServerCertVerifier for SelfSignedVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.trusted.iter().any(|trusted| trusted.as_ref() == certificate.as_ref()) {
+        if self.is_pinned(certificate) {
             return Ok(ServerCertVerified::assertion());
         }
         self.by_roots.verify_server_cert(certificate, intermediates, name, ocsp, now)
@@ -61,7 +86,19 @@ impl ServerCertVerifier for SelfSignedVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.by_roots.verify_tls12_signature(message, certificate, signed)
+        let Some(key) = self.pinned_key(certificate) else {
+            return self.by_roots.verify_tls12_signature(message, certificate, signed);
+        };
+
+        // rustls has no check of a bare key for TLS 1.2, in which a scheme allows several curves.
+        let key = &key.subject_public_key.data;
+        let schemes = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        for algorithm in schemes.flat_map(|(_, algorithms)| *algorithms) {
+            if algorithm.verify_signature(key, message, signed.signature()).is_ok() {
+                return Ok(HandshakeSignatureValid::assertion());
+            }
+        }
+        Err(CertificateError::BadSignature.into())
     }
 
     fn verify_tls13_signature(
@@ -70,7 +107,10 @@ impl ServerCertVerifier for SelfSignedVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.by_roots.verify_tls13_signature(message, certificate, signed)
+        let Some(key) = self.pinned_key(certificate) else {
+            return self.by_roots.verify_tls13_signature(message, certificate, signed);
+        };
+        verify_tls13_signature_with_raw_key(message, &key.raw.into(), signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -7,11 +7,12 @@ use quorate_client::{
     certs::{
         Authority, Config, Existing, UnixTime,
         files::{CA_CERT, LEAF_CERT, LEAF_KEY},
+        foreign,
     },
 };
 use rustls::{
     ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, ServerName, pem::PemObject},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -190,6 +191,44 @@ fn a_certificate_of_version_1_is_taken_only_with_its_own_key() {
     fs::write(&cert, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").unwrap();
     let malformed = ReloadableKeyPair::open(&fixture.file(""), None).unwrap_err().to_string();
     assert!(malformed.contains("not valid X.509"), "{malformed}");
+}
+
+/// Whether the client of imports and subscriptions, which trusts only `trusted`, accepts a server
+/// that presents [`VERSION_1`] and signs with the key in the PEM text `key`.
+async fn accepts_version_1(
+    trusted: &[u8],
+    key: &[u8],
+    version: &'static rustls::SupportedProtocolVersion,
+) -> bool {
+    let chain = vec![CertificateDer::from_pem_slice(VERSION_1.as_bytes()).unwrap()];
+    let key = PrivateKeyDer::from_pem_slice(key).unwrap();
+    let key = aws_lc_rs::sign::any_supported_type(&key).unwrap();
+    let presented = PresentedCertificate(RwLock::new(Arc::new(CertifiedKey::new(chain, key))));
+    let server = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        .with_protocol_versions(&[version])
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(presented));
+    let client = foreign::client_config(vec![CertificateDer::from_pem_slice(trusted).unwrap()]);
+
+    let (near, far) = tokio::io::duplex(1 << 16);
+    let name = ServerName::try_from("localhost").unwrap();
+    let connecting = TlsConnector::from(Arc::new(client.unwrap())).connect(name, near);
+    let (connected, _) = tokio::join!(connecting, TlsAcceptor::from(Arc::new(server)).accept(far));
+    connected.is_ok()
+}
+
+#[tokio::test]
+async fn a_server_of_version_1_is_accepted_only_if_it_is_pinned_and_has_the_key() {
+    let fixture = Fixture::new();
+    let own = VERSION_1.as_bytes();
+    let other_cert = fs::read(fixture.file(CA_CERT)).unwrap();
+    let other_key = fs::read(fixture.file(LEAF_KEY)).unwrap();
+    for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
+        assert!(accepts_version_1(own, own, version).await, "{version:?}");
+        assert!(!accepts_version_1(&other_cert, own, version).await, "{version:?}");
+        assert!(!accepts_version_1(own, &other_key, version).await, "{version:?}");
+    }
 }
 
 #[tokio::test]
