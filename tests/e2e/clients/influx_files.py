@@ -1,5 +1,5 @@
 """Gives the files of a real InfluxDB 1.x to the wrong commands, loads an export with mixed types, and imports from a stand-in for
-InfluxDB 2.
+InfluxDB 2. It also follows the manual's way back to InfluxDB.
 
 Invariant: each piece of advice is followed, and must lead to all points.
 """
@@ -8,16 +8,18 @@ import http.server
 import json
 import os
 import re
+import subprocess
 import tempfile
 import threading
 import urllib.parse
 import urllib.request
 from pathlib import Path
 
-from influx_import import WEEK, assert_has, quorate
+from influx_import import EXACT, WEEK, assert_has, quorate
 from influxd import PATIENCE_S, Influxd, influxd
 
 LINES = b"".join(b"room,floor=%d t=%d.5 %d\n" % (n % 2, n, n * WEEK // 10) for n in range(20))
+CHANGING = Path(__file__).resolve().parents[3] / "docs/start/changing-the-image.md"
 LACKING = re.compile("SHOW (DIAGNOSTICS|SHARD GROUPS|SHARDS|CONTINUOUS QUERIES|USERS|GRANTS|SUBSCRIPTIONS)")
 
 
@@ -94,6 +96,30 @@ def an_export_with_mixed_types_loses_nothing(file: Path) -> None:
     assert_has("types_split", b"m v=7i 1\nm v_float_=0.5 2\nm v_float=true 3", "year")
 
 
+def going_back_keeps_every_point(server: Influxd, root: Path) -> None:
+    """The texts fill three requests. Their lines look like points, and quotes also occur outside them."""
+    text = rb"open\" 1" + b"\n\n# no comment\nm v=1 1\n" * 60 + rb"a=\"b\\"
+    lines = EXACT + b"".join(b'notice,size=3",door=a\\ "b n=%di,s\\"="",text="%s" %d\n' % (n, text, n) for n in range(1_500))
+    quorate("write", "back", "--create", "--encoding", "bytes", lines=lines)
+    section = CHANGING.read_text().split("## Going back")[1].split("\n## ")[0]
+    export, write = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[:2]
+    export = re.sub(r".* quorate export metrics (.*) --from \S+", r'"$QUORATE" export back \1', export)
+    write = write.replace("http://localhost:8086", server.url).replace("db=metrics", "db=back")
+
+    def follow(command: str) -> subprocess.CompletedProcess[bytes]:
+        return subprocess.run(["sh", "-c", command], cwd=root, capture_output=True, timeout=PATIENCE_S, check=False)
+
+    follow(export).check_returncode()
+    refused = follow(write)
+    assert refused.returncode == 1 and b"database not found" in refused.stdout, refused
+
+    server.run("CREATE DATABASE back")
+    done = follow(write)
+    assert done.returncode == 0, done
+    quorate("import", "influx", server.url, "--database", "back", "--as", "forth")
+    assert_has("forth", lines)
+
+
 def main(root: Path) -> None:
     """Kills an InfluxDB whose last point is only in its log, and brings each kind of its remains into three nodes."""
     os.environ.update(XDG_STATE_HOME=str(root))
@@ -104,6 +130,9 @@ def main(root: Path) -> None:
         server.back_up(root / "legacy", "-database", "dead")
         the_second_version_is_imported(server)
         server.write("dead", b"late v=1 1")
+
+    with influxd(root / "again", auth=False) as server:
+        going_back_keeps_every_point(server, root / "again")
 
     each_command_gives_the_way(root)
     for name, more in (("volume", b"late v=1 1"), ("saved", b""), ("legacy", b"")):
