@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_gateway::GatewayConfig;
 use quorate_tests::harness::{limit::simulated, observe::wait_until, ql::notices};
-use tokio::time::sleep;
+use tokio::{io::AsyncWriteExt, net::TcpStream, time::sleep};
 
 use super::{
     distance::{gateway, one_node},
@@ -34,7 +34,7 @@ fn each_way_to_write_names_the_database_the_sender_and_the_reason() {
         sleep(Duration::from_secs(5)).await;
         assert_eq!(notices(&client, KIND).await, "");
 
-        let exponential = r#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
+        let timeless = r#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
             {"name":"checkout","exponentialHistogram":{"dataPoints":[{}]}}]}]}]}"#;
         let name = field(1, [field(1, "__name__"), field(2, "latency")].concat());
         let native = snappy(&field(1, [name, field(4, "")].concat()));
@@ -51,15 +51,14 @@ fn each_way_to_write_names_the_database_the_sender_and_the_reason() {
                 "in a line that begins with 'door'",
             ),
             (
-                post("/v1/metrics?db=metrics", exponential)
-                    .header("Content-Type", "application/json"),
-                200,
-                "metric checkout: exponential histograms are not stored",
+                post("/v1/metrics?db=metrics", timeless).header("Content-Type", "application/json"),
+                400,
+                "metric checkout: a data point has no time",
             ),
             (
                 post("/api/v1/write?db=metrics", native),
                 400,
-                "2 points were refused at the endpoint 'prometheus' (unsupported)",
+                "1 point was refused at the endpoint 'prometheus' (unsupported)",
             ),
             (
                 post("/api/v3/write_lp?db=metrics&accept_partial=false", "m v=1 1\nm v=2 2\nm"),
@@ -92,6 +91,33 @@ fn each_way_to_write_names_the_database_the_sender_and_the_reason() {
         assert_eq!(status(post("/write?db=metrics", "farewell")).await, 400);
         gateway.stop().await;
         assert!(notices(&client, KIND).await.contains("farewell"));
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_misconfigured_sender_of_otlp_is_named_with_the_setting_that_helps() {
+    simulated(async {
+        let (cluster, client) = one_node(7713).await;
+        let gateway = gateway(&client, GatewayConfig::default()).await;
+        let is_reported = async |words: &[&str]| {
+            let notices = notices(&client, KIND).await;
+            words.iter().all(|word| notices.contains(word))
+        };
+
+        let mut grpc = TcpStream::connect(gateway.addr()).await.unwrap();
+        grpc.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+        let words = ["The last was from 127.", "gRPC", "PROTOCOL=http/protobuf"];
+        wait_until("the notice of gRPC", async || is_reported(&words).await).await;
+        drop(grpc);
+
+        let request =
+            post("/?db=metrics/v1/metrics", "{}").header("Content-Type", "application/json");
+        let answer = ask(gateway.addr(), &request).await.unwrap();
+        assert_eq!(answer.status, 400);
+        assert!(answer.text().contains("X-Quorate-Database"), "{}", answer.text());
+        let words = [r#""metrics/v1/metrics" from 127."#, "metrics_endpoint"];
+        wait_until("the notice of the path", async || is_reported(&words).await).await;
         cluster.finish().await;
     });
 }

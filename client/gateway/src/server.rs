@@ -2,7 +2,8 @@
 //!
 //! `tls` performs the TLS handshake, `connection` serves one connection, and `reject` sends an
 //! error on a connection that cannot be served. `exchange` handles one request from its headers to
-//! its response, and `route` picks the endpoint of the request.
+//! its response, and `route` picks the endpoint of the request. `grpc` recognises the senders that
+//! speak only HTTP/2.
 //!
 //! Invariants:
 //!
@@ -16,6 +17,7 @@
 
 mod connection;
 mod exchange;
+mod grpc;
 mod reject;
 pub(crate) mod route;
 mod tls;
@@ -408,6 +410,9 @@ impl ServerContext {
         else {
             return;
         };
+        if grpc::is_waiting(&stream).now_or_never() == Some(true) {
+            self.shared.refusals.note_grpc(peer.ip());
+        }
         let handshake =
             Box::pin(tls.accept(stream, peer, limit.saturating_sub(started_at.elapsed())));
         let handshake = phase_tracker.shake_hands(handshake);

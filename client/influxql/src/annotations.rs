@@ -32,6 +32,22 @@ pub const SAMPLE: &str = "value";
 /// The field that has the bits of a Prometheus sample which is not finite, such as a staleness
 /// marker.
 pub const SAMPLE_BITS: &str = "value_bits";
+/// Follows the name of another field of OTLP, such as `sum`, to name the field for its bits.
+pub const BITS_SUFFIX: &str = "_value_bits";
+
+/// Whether this field has the values of an OTLP gauge or sum. Those that are not finite are in
+/// [`SAMPLE_BITS`].
+#[must_use]
+pub const fn is_otlp_number(field: &[u8]) -> bool {
+    matches!(field, b"gauge" | b"counter")
+}
+
+/// The total or quantile of OTLP whose values that are not finite are in this field, if any.
+#[must_use]
+pub fn bits_owner(field: &[u8]) -> Option<&str> {
+    let owner = str::from_utf8(field.strip_suffix(BITS_SUFFIX.as_bytes())?).ok()?;
+    (matches!(owner, "sum" | "min" | "max") || owner.parse::<f64>().is_ok()).then_some(owner)
+}
 
 /// Whether this field of a [`DELTA`] point can be added up over time: a sum, a count or a bucket.
 #[must_use]
@@ -45,7 +61,7 @@ pub(crate) fn is_annotation(field: &[u8], kind: FieldType) -> bool {
     (is_text && kind == FieldType::String) || is_sample_bits(field, kind)
 }
 
-/// Whether a field is [`SAMPLE_BITS`], whose integers a reader must not take for samples.
+/// Whether a field has the bits of floats, which a reader must not take for samples.
 pub(crate) fn is_sample_bits(field: &[u8], kind: FieldType) -> bool {
-    field == SAMPLE_BITS.as_bytes() && kind == FieldType::Integer
+    kind == FieldType::Integer && (field == SAMPLE_BITS.as_bytes() || bits_owner(field).is_some())
 }

@@ -54,6 +54,19 @@ fn a_prometheus_metric_takes_its_name_and_its_markers_along() {
 }
 
 #[test]
+fn an_otlp_gauge_takes_its_infinite_samples_along() {
+    on_one_node(async |scene, none| {
+        let lines =
+            |name: &str, value: u32| format!("{name} gauge={value} 1\n{name} {INFINITY} 2\n");
+        scene.put(&lines("m", 2_000)).await;
+        stops(scene.mend(&converted("gauge", "-1"), none).await, "wrong sign");
+
+        scene.mend(&converted("gauge", "0.001"), none).await.unwrap();
+        assert_eq!(scene.lines("a").await, lines("n", 2));
+    });
+}
+
+#[test]
 fn a_delta_takes_its_temporality_its_start_and_its_end_along() {
     on_one_node(async |scene, none| {
         let lines = |name: &str, pod: &str, value: u32| {

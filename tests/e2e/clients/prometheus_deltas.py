@@ -1,7 +1,8 @@
 """OpenTelemetry's SDK exports the same measurements as deltas and as cumulative values. A real Prometheus reads both.
 
 Invariant: `rate`, `increase` and `histogram_quantile` of the deltas are within 10 % of their cumulative twin, and above 0 wherever
-the twin is. The SDK's clock is set by hand, so an hour of exports takes seconds, and a busy machine changes no result.
+the twin is. The quantiles of an exponential histogram are within the error that the manual states.
+The SDK's clock is set by hand, so an hour of exports takes seconds, and a busy machine changes no result.
 """
 
 import json
@@ -15,6 +16,7 @@ from gateway import Gateway
 from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
 from opentelemetry.sdk.metrics import Counter, Histogram, MeterProvider
 from opentelemetry.sdk.metrics.export import AggregationTemporality, PeriodicExportingMetricReader
+from opentelemetry.sdk.metrics.view import ExponentialBucketHistogramAggregation
 from opentelemetry.sdk.resources import Resource
 from prometheus_read import READER, evaluate, wait_until
 from prometheus_server import prometheus
@@ -95,6 +97,30 @@ def compare(port: int, expression: str, start: int, end: int) -> int:
     return len(twin)
 
 
+def check_exponential(gateway: Gateway, port: int, first: int) -> None:
+    """The range of the values grows, so the SDK lowers its scale: to 3 with its default of 160 buckets, and to 0 with 20."""
+    dice, clock = random.Random(2), Clock(first)
+    for buckets, factor in ((160, 1.19), (20, 2)):
+        aggregation = {Histogram: ExponentialBucketHistogramAggregation(max_size=buckets)}
+        exporter = OTLPMetricExporter(gateway.url(f"/v1/metrics?db={gateway.database}"), timeout=60, preferred_aggregation=aggregation)
+        provider = MeterProvider([PeriodicExportingMetricReader(exporter, math.inf)], Resource({}), shutdown_on_exit=False)
+        histogram = provider.get_meter("shop").create_histogram(f"exponential_{buckets}")
+        exports = [[2 ** dice.uniform(-spread, spread) for _ in range(201)] for spread in (0.1, 1, 8, 8, 8)]
+        for number, values in enumerate(exports):
+            for value in values:
+                histogram.record(value)
+            clock.seconds = first + number * INTERVAL_S
+            provider.force_flush(60_000)
+
+        # The range just holds all exports, because PromQL extrapolates buckets that begin at zero less than the others.
+        end = first + 4 * INTERVAL_S
+        recent = sorted(value for values in exports[1:] for value in values)
+        for quantile in (0.1, 0.5, 0.9, 0.99):
+            [[(_, found)]] = evaluate(port, f"histogram_quantile({quantile}, rate(exponential_{buckets}_bucket[241s]))", end, end).values()
+            exact = recent[int(quantile * len(recent))]
+            assert 1 / factor < float(found) / exact < factor, (buckets, quantile, found, exact)
+
+
 def main() -> None:
     """Compares panels over the whole time, and single evaluations as an alert makes them."""
     gateway, first = Gateway.from_env(), int(time.time()) - 2 * EXPORTS * INTERVAL_S
@@ -108,6 +134,7 @@ def main() -> None:
             in_alerts = sum(compare(port, expression, at, at) for at in range(end, start, -440))
             assert in_panel and in_alerts, expression
             compared += in_panel + in_alerts
+        check_exponential(gateway, port, first)
     print(f"{compared} values agree with their cumulative twins")
 
 

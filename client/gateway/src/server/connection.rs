@@ -29,7 +29,7 @@ use quorate_memory::MutexExt;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 
-use super::{exchange, reject};
+use super::{exchange, grpc, reject};
 use crate::{
     http::{
         connection_memory::BufferReservation,
@@ -39,7 +39,7 @@ use crate::{
         timeouts::{PhaseTracker, PhaseTrackingStream},
         unencoded::PausingReader,
     },
-    shared::SharedGatewayState,
+    shared::{SharedGatewayState, refusals::GRPC_REASON},
 };
 
 mod places;
@@ -237,6 +237,10 @@ impl ServedConnection<'_> {
                 None if is_long => HandBack::HeadToSplit,
                 _ => HandBack::Refused(head::too_many_headers()),
             },
+            Some(Err(error)) if error.is_parse() && grpc::begins(&unused) => {
+                self.shared.refusals.note_grpc(self.peer.ip());
+                HandBack::Refused(HttpRefusal::invalid(GRPC_REASON))
+            }
             Some(Err(error)) if error.is_parse() => HandBack::Refused(HttpRefusal::invalid(
                 format!("the request is not valid HTTP/1.1: {error}"),
             )),

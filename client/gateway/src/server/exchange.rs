@@ -19,7 +19,7 @@ use hyper::{
 };
 use tokio::time::Instant;
 
-use super::route::{NoEndpoint, endpoint};
+use super::route::{NoEndpoint, endpoint, is_misplaced_otlp};
 use crate::{
     access::{self, CallerIdentity},
     http::{
@@ -43,6 +43,10 @@ use crate::{
 const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
 const MULTIPART_CONTENT_TYPE: &str = "multipart/form-data";
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+const MISPLACED_OTLP: &str = "the sender has appended /v1/metrics to the parameters of its \
+    endpoint; remove them and send the header X-Quorate-Database, or put the whole URL into \
+    OTEL_EXPORTER_OTLP_METRICS_ENDPOINT or the Collector's metrics_endpoint";
 
 /// The unread body of a request, with the connection on which it arrives.
 struct UnreadBody {
@@ -70,7 +74,11 @@ pub(crate) async fn answer(
     let started_at = Instant::now();
     let (head, incoming) = request.into_parts();
     let headers = &head.headers;
-    let route = endpoint(&head.method, head.uri.path());
+    let route = if is_misplaced_otlp(&head.method, &head.uri) {
+        Ok(HttpEndpoint::Otlp)
+    } else {
+        endpoint(&head.method, head.uri.path())
+    };
 
     let mut answer = match route {
         _ if head.method == Method::OPTIONS => answer::options(),
@@ -121,11 +129,15 @@ async fn handle_endpoint(
             .map(|asset| page::answer(asset, headers))
             .ok_or_else(|| HttpRefusal::missing("path not found")),
         _ => {
-            let authenticated =
+            let mut authenticated =
                 shared.access.log_in(peer, &head.method, headers, &parameters).await;
             let caller = authenticated.as_ref().ok();
             origin = destination::named(&shared.config, &parameters, headers, caller, endpoint)
                 .map(|database| WriteOrigin::new(endpoint, &database, peer.ip(), headers, caller));
+            if authenticated.is_ok() && is_misplaced_otlp(&head.method, &head.uri) {
+                authenticated = Err(HttpRefusal::invalid(MISPLACED_OTLP));
+            }
+
             let method = head.method.clone();
             dispatch(
                 shared,

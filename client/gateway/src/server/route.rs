@@ -1,11 +1,13 @@
 //! Maps the method and path of a request to its endpoint.
 
-use hyper::Method;
+use hyper::{Method, Uri};
 
 use crate::{
     http::{answer::InfluxDialect, endpoint::HttpEndpoint},
     monitoring::page,
 };
+
+const OTLP_PATH: &str = "/v1/metrics";
 
 /// Why there is no endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +16,14 @@ pub(crate) enum NoEndpoint {
     Path,
     /// The path allows only these methods.
     Method(&'static str),
+}
+
+/// Whether a sender of OTLP has appended its path to an endpoint that has parameters, as in
+/// `/?db=home/v1/metrics`.
+pub(crate) fn is_misplaced_otlp(method: &Method, uri: &Uri) -> bool {
+    *method == Method::POST
+        && uri.query().is_some_and(|query| query.ends_with(OTLP_PATH))
+        && endpoint(method, uri.path()).is_err()
 }
 
 /// Finds the endpoint for a method and a path. A trailing slash is ignored.
@@ -28,7 +38,7 @@ pub(crate) fn endpoint(method: &Method, path: &str) -> Result<HttpEndpoint, NoEn
         "/api/v3/write_lp" => HttpEndpoint::Lines(InfluxDialect::V3),
         "/query" => HttpEndpoint::Query,
         "/api/v1/write" | "/api/v1/prom/write" => HttpEndpoint::Prometheus,
-        "/v1/metrics" => HttpEndpoint::Otlp,
+        OTLP_PATH => HttpEndpoint::Otlp,
         "/api/v1/read" | "/api/v1/prom/read" => HttpEndpoint::RemoteRead,
         "/api/cluster" => HttpEndpoint::Overview,
         "/debug/vars" => HttpEndpoint::Variables,

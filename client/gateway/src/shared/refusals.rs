@@ -4,7 +4,7 @@
 //! Invariants: the number of kinds of refusal is bounded, however many databases the senders name.
 //! Only three things are shown from the URL and the headers: the database, the name of a valid
 //! login, and the sender's address as a proxy reports it. A sender without a login raises no
-//! notice.
+//! notice, unless it speaks gRPC, whose login the gateway cannot read.
 
 use std::net::IpAddr;
 
@@ -27,6 +27,11 @@ const MAX_KINDS: usize = 8;
 /// part of a secret.
 const TOKEN_PREFIX: &str = "quorate_";
 const TOKEN_DIGITS: usize = 16;
+
+/// The reason that is reported for a sender of HTTP/2.
+pub(crate) const GRPC_REASON: &str = "the sender speaks only HTTP/2, as OTLP over gRPC does, which \
+    is not supported; set OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf, or use the Collector's \
+    exporter otlphttp";
 
 /// The sender of a write, and where it writes to.
 #[derive(Clone, PartialEq)]
@@ -131,7 +136,10 @@ impl LossWording for HttpLossWording {
         }
         let unit = kind.unit;
         let reason = kind.cause.label();
-        let database = &sender.database;
+        let database = match sender.database.as_str() {
+            "" => String::new(),
+            name => format!(" for database {name:?}"),
+        };
         let unit = match total {
             1 => format!("{} was", unit.trim_end_matches('s')),
             _ => format!("{unit} were"),
@@ -140,7 +148,7 @@ impl LossWording for HttpLossWording {
         let address = sender.address();
         let login = sender.login.as_ref().map(|name| format!(" as {name:?}")).unwrap_or_default();
         Some(format!(
-            "{total} {unit} refused at the endpoint '{endpoint}' ({reason}). The last was for database {database:?} \
+            "{total} {unit} refused at the endpoint '{endpoint}' ({reason}). The last was{database} \
              from {address}{login}: {why}. This notice clears ten minutes after the last refusal"
         ))
     }
@@ -174,6 +182,12 @@ impl RefusedWriteLog {
             let count = tally.points.max(1) as u64;
             self.log.note(kind, count, origin.clone(), &without_secrets(&tally.why));
         }
+    }
+
+    /// Records a connection that was refused because its sender speaks only HTTP/2.
+    pub(crate) fn note_grpc(&self, peer: IpAddr) {
+        let origin = WriteOrigin::new(HttpEndpoint::Otlp, "", peer, &HeaderMap::new(), None);
+        self.note(&origin, &RefusalTallies::of_request(RefusalCause::UnknownFormat, GRPC_REASON));
     }
 
     /// Records a stored request. A sender of remote write, such as vmagent, may probe for a format

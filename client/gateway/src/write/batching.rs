@@ -57,7 +57,7 @@ pub(crate) struct BatchIntake {
     pub(crate) version: Option<Version>,
     /// Points that have reached the level.
     pub(crate) stored: usize,
-    /// Data points of OTLP that have no finite value.
+    /// Data points of OTLP that have no value.
     pub(crate) left_out: usize,
     /// Points that were refused permanently, here or by the cluster.
     pub(crate) rejected: RejectedPoints,

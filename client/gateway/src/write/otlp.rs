@@ -1,26 +1,35 @@
 //! `/v1/metrics`: OpenTelemetry metrics over HTTP, as protobuf or JSON.
 //!
 //! Invariants: 200 means that every data point with a value has reached the consistency level, or
-//! is counted and named in `partial_success`. That also holds if no point of the request is stored.
-//! A response has the encoding of its request.
+//! is counted and named in `partial_success`. A request whose data points are all refused gets
+//! 400. A response has the encoding of its request.
 //!
 //! Reading order: `json` converts JSON into protobuf, using the tables in `schema`. `walk` finds
-//! the data points, `attributes` builds their tags, `point` reads their values, and `number`
-//! converts those to the types of their fields. `mapping` builds the rows, some of them with
+//! the data points, `attributes` builds their tags, `point` and `exponential` read their values,
+//! and `number` converts those to the types of their fields. `streams` finds the streams that share
+//! a series, and `collisions` adds them up. `mapping` builds the rows, some of them with
 //! `annotations`, and `response` builds the response.
 
+use bytes::Bytes;
 use hyper::{HeaderMap, header::CONTENT_TYPE};
 use quorate_client::Access;
+use quorate_protocol::map::Schema;
 
-use super::{batching::BatchIntake, pipeline};
+use super::{
+    batching::{BatchIntake, BatchLimits, BatchSource},
+    pipeline,
+};
 use crate::{
-    http::{answer::HttpAnswer, body, refusal::HttpRefusal},
+    http::{answer::HttpAnswer, body, memory_budget::MemoryBudget, refusal::HttpRefusal},
     request::AdmittedRequest,
     shared::SharedGatewayState,
+    store,
 };
 
 pub(crate) mod annotations;
 mod attributes;
+mod collisions;
+mod exponential;
 pub(crate) mod fuzzing;
 mod json;
 mod mapping;
@@ -28,6 +37,7 @@ mod number;
 mod point;
 mod response;
 mod schema;
+mod streams;
 #[cfg(test)]
 mod tests;
 mod walk;
@@ -70,8 +80,8 @@ async fn store(
     let deadline = shared.with_time_left(request.deadline);
     let to = shared.store.find(to, &author, deadline).await?;
     let map = shared.store.client().map();
-    let mut mapping =
-        OtlpRowMapping::new(&body.bytes, map.schema_named(&to.database, to.policy.as_deref()));
+    let schema = map.schema_named(&to.database, to.policy.as_deref());
+    let mut mapping = map_rows(&body.bytes, schema, &request.memory_budget).await?;
     let context = pipeline::WriteContext {
         shared,
         memory_budget: &request.memory_budget,
@@ -79,6 +89,34 @@ async fn store(
     };
     pipeline::write(context, &to, &mut mapping, deadline).await?;
     Ok(mapping.intake)
+}
+
+/// Prepares the rows of a request. Most requests are one batch in which each series occurs once.
+/// Only the others are searched for streams that share a series.
+async fn map_rows<'a>(
+    body: &'a Bytes,
+    schema: Option<Schema<'a>>,
+    memory_budget: &MemoryBudget,
+) -> Result<OtlpRowMapping<'a>, HttpRefusal> {
+    let mut mapping = OtlpRowMapping::new(body, schema, None);
+    mapping.intake.limits = BatchLimits::within(memory_budget);
+    let filled = mapping.fill_batch();
+    if filled.is_ok() && mapping.has_each_series_once() {
+        return Ok(mapping);
+    }
+
+    let kept_bytes = store::memory(&mapping.intake.batch) + mapping.kept_bytes();
+    let _kept = memory_budget.take_for_work(kept_bytes)?;
+    let bytes = body.clone();
+    let memory_budget = memory_budget.clone();
+    let collisions =
+        body::work(bytes.len(), move || streams::search(&bytes, &memory_budget)).await?;
+
+    // A malformed request is read again, so that the pipeline meets its error.
+    if filled.is_err() || collisions.is_some() {
+        mapping = OtlpRowMapping::new(body, schema, collisions);
+    }
+    Ok(mapping)
 }
 
 /// The encoding that the content type names.

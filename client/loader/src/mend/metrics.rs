@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_client::{Bytes, Query};
 use quorate_influxql::annotations::{
-    DELTA, NAME_TAG, SAMPLE, SAMPLE_BITS, STALE, START, is_additive,
+    DELTA, NAME_TAG, SAMPLE, SAMPLE_BITS, STALE, START, is_additive, is_otlp_number,
 };
 use quorate_protocol::{
     point::key::SeriesName,
@@ -47,6 +47,21 @@ fn has_name_tag(series: &[u8]) -> bool {
 }
 
 impl Job {
+    /// Whether the selected field of a series keeps its samples that are not finite in
+    /// [`SAMPLE_BITS`].
+    fn owns_bits(&self, series: &[u8]) -> bool {
+        match self.field.as_deref() {
+            None => true,
+            Some(SAMPLE) => has_name_tag(series),
+            Some(field) => is_otlp_number(field.as_bytes()),
+        }
+    }
+
+    /// Whether the job selects a field that can have samples in [`SAMPLE_BITS`].
+    fn selects_samples(&self) -> bool {
+        self.field.as_ref().is_some_and(|field| field == SAMPLE || is_otlp_number(field.as_bytes()))
+    }
+
     /// Whether companions move with the selected values. A job that selects a companion field moves
     /// only that field.
     fn keeps_metrics_whole(&self) -> bool {
@@ -162,9 +177,7 @@ impl CompanionSchema {
         let mut all = annotations_of(job, &found.others, &found.selected);
         if self.reads_whole_rows {
             for (track, values) in &found.others.tracks {
-                let is_own_sample = track.field == SAMPLE_BITS
-                    && job.field.as_deref() == Some(SAMPLE)
-                    && has_name_tag(&track.series);
+                let is_own_sample = track.field == SAMPLE_BITS && job.owns_bits(&track.series);
                 if is_own_sample || track.field == STALE.field {
                     all.add(track.clone(), values.clone());
                 }
@@ -218,9 +231,9 @@ impl Mend<'_> {
         // `samples` gets the series with samples that are not finite, and `ends` those with
         // staleness markers.
         let mut samples = Vec::new();
-        if job.field.as_deref().is_none_or(|field| field == SAMPLE) {
+        if job.field.is_none() || job.selects_samples() {
             samples = self.series_with(policy, SAMPLE_BITS, None).await?;
-            samples.retain(|series| has_name_tag(&series.key));
+            samples.retain(|series| job.owns_bits(&series.key));
         }
         let mut ends = self.series_with(policy, STALE.field, None).await?;
         ends.retain(|series| keys.contains(&series.key) && job.leaves_series(policy, &series.key));
@@ -331,13 +344,13 @@ impl Mend<'_> {
             );
         }
 
-        if job.field.as_deref() == Some(SAMPLE) && job.scale().is_some_and(|by| by.is_negative()) {
+        if job.selects_samples() && job.scale().is_some_and(|by| by.is_negative()) {
             let is = |sample: f64| {
                 Condition::field(SAMPLE_BITS, Comparison::Equal, sample.to_bits().cast_signed())
             };
             let is_infinite = is(f64::INFINITY).or(is(f64::NEG_INFINITY));
             let infinite = self.series_with(policy, SAMPLE_BITS, Some(is_infinite)).await?;
-            if let Some(series) = infinite.iter().find(|series| has_name_tag(&series.key)) {
+            if let Some(series) = infinite.iter().find(|series| job.owns_bits(&series.key)) {
                 preview.add_obstacle(
                     "infinite",
                     Error::new(format!(
@@ -380,7 +393,7 @@ impl Mend<'_> {
     }
 }
 
-/// Adds an obstacle if the markers of a Prometheus series would mean something else in its target.
+/// Adds an obstacle if the markers of a series would mean something else in its target.
 fn check_marked_samples(job: &Job, key: &Bytes, preview: &mut Preview) {
     let loses_name =
         has_own_name(key) && job.target_series(key).is_ok_and(|new| !has_name_tag(&new));
@@ -389,7 +402,8 @@ fn check_marked_samples(job: &Job, key: &Bytes, preview: &mut Preview) {
             "markers",
             Error::new(format!(
                 "{:?} has staleness markers or samples that are not finite, which are returned to \
-                 Prometheus only for the field {SAMPLE} of a series with {NAME_TAG}",
+                 Prometheus only for the field {SAMPLE} of a series with {NAME_TAG}, and for OTLP's \
+                 gauge and counter",
                 String::from_utf8_lossy(key)
             ))
             .help("rename a metric with --to-measurement"),

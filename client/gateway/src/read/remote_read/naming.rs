@@ -19,7 +19,10 @@ use std::{
 
 use bytes::Bytes;
 use quorate_client::FieldType;
-use quorate_influxql::{Budget, Error, Held};
+use quorate_influxql::{
+    Budget, Error, Held,
+    annotations::{START, bits_owner, is_otlp_number},
+};
 use quorate_protocol::{
     map::{Field, Measurement, Schema},
     point::key::SeriesName,
@@ -164,6 +167,31 @@ const fn is_main_field(name: &[u8]) -> bool {
     matches!(name, FIELD | b"gauge" | b"counter")
 }
 
+/// If a field has the bits of values that are not finite, returns the field of the other values.
+fn owner_of_bits<'f>(
+    measurement: &Measurement,
+    field: &'f Field,
+    origin: SeriesOrigin,
+) -> Option<&'f [u8]> {
+    if field.kind != FieldType::Integer {
+        return None;
+    }
+    if field.name != BITS_FIELD {
+        return bits_owner(&field.name).map(str::as_bytes);
+    }
+
+    // OTLP's series have no tag that marks them, so only the fields tell its bits from an
+    // application's own field of that name. A gauge may never have had a finite value.
+    let is_value = |other: &&Field| {
+        other.kind != FieldType::String && other.name != BITS_FIELD && other.name != START
+    };
+    let mut values = measurement.fields.iter().filter(is_value).peekable();
+    let is_bits = origin == SeriesOrigin::RemoteWrite
+        || values.peek().is_none()
+        || values.any(|other| is_otlp_number(&other.name));
+    is_bits.then_some(FIELD)
+}
+
 /// Names the metric that a field has in the series of one origin.
 fn metric(
     measurement: &Measurement,
@@ -171,14 +199,13 @@ fn metric(
     origin: SeriesOrigin,
     reader: ReaderGeneration,
 ) -> FieldMetric {
-    let is_bits = origin == SeriesOrigin::RemoteWrite
-        && field.name == BITS_FIELD
-        && field.kind == FieldType::Integer;
+    let owner = owner_of_bits(measurement, field, origin);
+    let field_name = owner.unwrap_or(&field.name);
     // The measurement alone names the metric of its main field. Other fields add a suffix or a
     // label.
-    let is_main = is_bits || is_main_field(&field.name);
+    let is_main = is_main_field(field_name);
     let base = &measurement.name[..];
-    let suffix = text(&field.name);
+    let suffix = text(field_name);
     let has = |name: &[u8]| measurement.field(name).is_some();
 
     // OTLP and Telegraf name the fields of histograms and summaries after their bounds and
@@ -189,9 +216,11 @@ fn metric(
         NAMELESS if is_main => (Vec::new(), None),
         _ if is_main => (base.to_vec(), None),
         _ if is_bound && has(b"+Inf") => ([base, b"_bucket"].concat(), bound_label("le")),
-        _ if is_bound && has(b"sum") => (base.to_vec(), bound_label("quantile")),
-        SCRAPED_MEASUREMENT => (field.name.to_vec(), None),
-        _ => ([base, b"_", &field.name].concat(), None),
+        _ if is_bound && (has(b"sum") || has(b"sum_value_bits")) => {
+            (base.to_vec(), bound_label("quantile"))
+        }
+        SCRAPED_MEASUREMENT => (field_name.to_vec(), None),
+        _ => ([base, b"_", field_name].concat(), None),
     };
 
     let (name, spelled) = if origin.keeps_names(reader) {
@@ -199,7 +228,7 @@ fn metric(
     } else {
         (classic_name(&text(&name), ":"), code_point_name(&name))
     };
-    let semantics = FieldSemantics::of(measurement, field, is_bits);
+    let semantics = FieldSemantics::of(measurement, field, owner.is_some());
     FieldMetric { origin, field: field.name.clone(), semantics, name, spelled, bound_label }
 }
 
@@ -230,10 +259,15 @@ impl FieldMetric {
     /// Names the stored metric, as in `disk:used`. The main fields of a measurement are one metric,
     /// because a sender may change from one to another.
     pub(super) fn stored_as(&self, measurement: &[u8]) -> String {
-        if self.semantics.is_bits || is_main_field(&self.field) {
+        let field = if self.semantics.is_bits {
+            bits_owner(&self.field).map_or(FIELD, str::as_bytes)
+        } else {
+            &self.field
+        };
+        if is_main_field(field) {
             return text(measurement);
         }
-        format!("{}:{}", text(measurement), text(&self.field))
+        format!("{}:{}", text(measurement), text(field))
     }
 
     /// All labels of this metric in a series that has these shared labels.

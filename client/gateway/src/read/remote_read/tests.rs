@@ -273,6 +273,26 @@ fn samples_keep_their_bits_within_a_range_that_includes_both_ends() {
 }
 
 #[test]
+fn infinite_values_of_otlp_return_to_their_metrics() {
+    let bits = f64::INFINITY.to_bits();
+    let memory = lines(format!(
+        "backlog gauge=1 1000000\n\
+         backlog value_bits={bits}i 2000000\n\
+         endless value_bits={bits}i 1000000\n\
+         pause count=1,sum=2,0.99=2 1000000\n\
+         pause count=2,sum_value_bits={bits}i,0.99_value_bits={bits}i 2000000"
+    ));
+    let expected = [
+        "backlog: 1 inf",
+        "endless: inf",
+        "pause quantile=0.99: 2 inf",
+        "pause_count: 1 2",
+        "pause_sum: 2 inf",
+    ];
+    assert_eq!(shown(&memory, &[], ReaderGeneration::Current), expected);
+}
+
+#[test]
 fn stored_series_with_the_same_labels_become_one() {
     let memory = lines("a b_c=3 3000000\na_b c=1 1000000\na_b c=2 2000000\na.b.c value=4 4000000");
     assert_eq!(

@@ -3,4 +3,6 @@
 //!
 //! Invariant: stored data has these names, so they never change.
 
-pub(crate) use quorate_influxql::annotations::{Annotation, DELTA, STALE, START, is_additive};
+pub(crate) use quorate_influxql::annotations::{
+    Annotation, BITS_SUFFIX, DELTA, SAMPLE_BITS, STALE, START, is_additive,
+};

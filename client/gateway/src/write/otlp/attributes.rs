@@ -8,7 +8,9 @@ use std::borrow::Cow;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_protocol::point::MAX_KEY_LEN;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::schema::BASE64_FIELD;
 use crate::encoding::protobuf::{self, MalformedBody, ProtobufFields, ProtobufValue};
 
 /// More attributes could not fit into a series key, where each takes at least four bytes.
@@ -34,7 +36,7 @@ pub(super) fn read<'a>(
     while let Some(attribute) = fields.next_bytes(number)? {
         let (key, value) = protobuf::pair(attribute)?;
         if !key.is_empty() {
-            let tag = (key, text(value)?);
+            let tag = (key, AttributeValue::read(value)?.text()?);
             *generated_bytes += own_bytes(&tag);
             if *generated_bytes > MAX_GENERATED_BYTES {
                 return Err(MalformedBody(
@@ -45,6 +47,35 @@ pub(super) fn read<'a>(
         }
     }
     Ok(())
+}
+
+/// The hash of a tag's key, and the hash of the whole tag, which is 0 if its value is empty.
+pub(super) type HashedTag = (u64, u64);
+
+pub(super) fn hash_tag(key: &[u8], value: &[u8]) -> HashedTag {
+    let key_hash = xxh3_64(key);
+    (key_hash, if value.is_empty() { 0 } else { xxh3_64_with_seed(value, key_hash) })
+}
+
+/// Appends the hashes of the tags that [`read`] would find. Returns a hash of the attributes as
+/// they were sent, which includes their types and the empty ones, but not their order.
+pub(super) fn hash(
+    tags: &mut Vec<HashedTag>,
+    message: &[u8],
+    number: u32,
+) -> Result<u64, MalformedBody> {
+    let mut identity = 0_u64;
+    let mut fields = ProtobufFields::of(message);
+    while let Some(attribute) = fields.next_bytes(number)? {
+        let (key, any) = protobuf::pair(attribute)?;
+        let value = AttributeValue::read(any)?;
+        let (key_hash, tag_hash) = hash_tag(key, &value.text()?);
+        if !key.is_empty() {
+            add(tags, key_hash, tag_hash)?;
+        }
+        identity = identity.wrapping_add(value.identity(any, key_hash, MAX_DEPTH)?);
+    }
+    Ok(identity)
 }
 
 /// The bytes that a tag has allocated, as opposed to borrowed from the request.
@@ -61,11 +92,7 @@ pub(super) fn memory(tags: &Vec<AttributeTag<'_>>) -> usize {
     tags.capacity() * size_of::<AttributeTag<'_>>() + tags.iter().map(own_bytes).sum::<usize>()
 }
 
-fn add<'a, V>(
-    pairs: &mut Vec<(&'a [u8], V)>,
-    key: &'a [u8],
-    value: V,
-) -> Result<(), MalformedBody> {
+pub(super) fn add<K, V>(pairs: &mut Vec<(K, V)>, key: K, value: V) -> Result<(), MalformedBody> {
     if pairs.len() == MAX_ATTRIBUTES {
         return Err(MalformedBody(
             "there are too many attributes in one resource, scope, data point or map",
@@ -76,8 +103,8 @@ fn add<'a, V>(
 }
 
 /// Sorts by key, and keeps the last pair of each key.
-pub(super) fn sort_and_dedup<V>(pairs: &mut Vec<(&[u8], V)>) {
-    pairs.sort_by(|a, b| a.0.cmp(b.0));
+pub(super) fn sort_and_dedup<K: Ord + Copy, V>(pairs: &mut Vec<(K, V)>) {
+    pairs.sort_by_key(|(key, _)| *key);
     pairs.dedup_by(|later, kept| {
         let same = later.0 == kept.0;
         if same {
@@ -85,18 +112,6 @@ pub(super) fn sort_and_dedup<V>(pairs: &mut Vec<(&[u8], V)>) {
         }
         same
     });
-}
-
-/// The value of a tag.
-fn text(any: &[u8]) -> Result<Cow<'_, [u8]>, MalformedBody> {
-    let mut out = Vec::new();
-    match AttributeValue::read(any)? {
-        AttributeValue::Nothing => {}
-        AttributeValue::Text(text) => return Ok(Cow::Borrowed(text)),
-        AttributeValue::Bytes(bytes) => base64(&mut out, bytes),
-        other => other.write(&mut out, MAX_DEPTH)?,
-    }
-    Ok(Cow::Owned(out))
 }
 
 /// The value of an attribute.
@@ -110,6 +125,8 @@ enum AttributeValue<'a> {
     List(&'a [u8]),
     Map(&'a [u8]),
     Bytes(&'a [u8]),
+    /// Bytes that came as JSON.
+    Base64(&'a [u8]),
 }
 
 impl<'a> AttributeValue<'a> {
@@ -125,10 +142,51 @@ impl<'a> AttributeValue<'a> {
                 (5, ProtobufValue::Bytes(list)) => Self::List(list),
                 (6, ProtobufValue::Bytes(map)) => Self::Map(map),
                 (7, ProtobufValue::Bytes(bytes)) => Self::Bytes(bytes),
+                (BASE64_FIELD, ProtobufValue::Bytes(text)) => Self::Base64(text),
                 _ => any,
             };
         }
         Ok(any)
+    }
+
+    /// The value of a tag.
+    fn text(self) -> Result<Cow<'a, [u8]>, MalformedBody> {
+        let mut out = Vec::new();
+        match self {
+            Self::Nothing => {}
+            Self::Text(text) | Self::Base64(text) => return Ok(Cow::Borrowed(text)),
+            Self::Integer(value) => out = value.to_string().into_bytes(),
+            Self::Bytes(bytes) => base64(&mut out, bytes),
+            other => other.write(&mut out, MAX_DEPTH)?,
+        }
+        Ok(Cow::Owned(out))
+    }
+
+    /// A hash of the value and its type, for which the entries of a map have no order. `message` is
+    /// the value as it was sent.
+    fn identity(self, message: &[u8], seed: u64, depth: usize) -> Result<u64, MalformedBody> {
+        match self {
+            Self::List(list) if depth > 0 => {
+                let mut hash = xxh3_64_with_seed(b"list", seed);
+                let mut values = ProtobufFields::of(list);
+                while let Some(any) = values.next_bytes(1)? {
+                    hash = Self::read(any)?.identity(any, hash, depth - 1)?;
+                }
+                Ok(hash)
+            }
+            Self::Map(map) if depth > 0 => {
+                let mut hash = xxh3_64_with_seed(b"map", seed);
+                let mut pairs = ProtobufFields::of(map);
+                while let Some(pair) = pairs.next_bytes(1)? {
+                    let (key, any) = protobuf::pair(pair)?;
+                    let key_hash = xxh3_64_with_seed(key, seed);
+                    hash =
+                        hash.wrapping_add(Self::read(any)?.identity(any, key_hash, depth - 1)?);
+                }
+                Ok(hash)
+            }
+            _ => Ok(xxh3_64_with_seed(message, seed)),
+        }
     }
 
     /// Appends the value as JSON.
@@ -142,7 +200,7 @@ impl<'a> AttributeValue<'a> {
         }
         match self {
             Self::Nothing => out.extend(b"null"),
-            Self::Text(text) => append_json_string(out, text),
+            Self::Text(text) | Self::Base64(text) => append_json_string(out, text),
             Self::Bool(value) => out.extend(value.to_string().as_bytes()),
             Self::Integer(value) => out.extend(value.to_string().as_bytes()),
             Self::Double(value) => out.extend(format_json_number(value).as_bytes()),

@@ -5,13 +5,14 @@
 use bytes::Bytes;
 use quorate_client::Batch;
 
-use super::{OtlpRowMapping, json};
+use super::{OtlpRowMapping, json, streams};
 use crate::{http::memory_budget::MemoryBudget, write::fuzzing::drain};
 
 /// Reads a request in protobuf. Returns the number of refused points, or `None` if the request is
 /// malformed.
 pub fn otlp_protobuf(body: &[u8], each: &mut dyn FnMut(&Batch)) -> Option<usize> {
-    drain(&mut OtlpRowMapping::new(body, None), each)
+    let collisions = streams::search(body, &MemoryBudget::new(4 << 20)).ok()?;
+    drain(&mut OtlpRowMapping::new(body, None, collisions), each)
 }
 
 /// Converts a request from JSON to protobuf, within `memory_budget` bytes of memory.

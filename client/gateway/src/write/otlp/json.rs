@@ -211,6 +211,10 @@ impl FieldValueVisitor<'_, '_> {
                 self.to.key(number, 0, 10)?;
                 self.to.varint(integer);
             }
+            (OtlpFieldType::Signed, Some(integer)) => {
+                self.to.key(number, 0, 10)?;
+                self.to.varint((integer << 1) ^ (integer.cast_signed() >> 63).cast_unsigned());
+            }
             _ => return Err(E::invalid_type(Unexpected::Float(float), &self)),
         }
         Ok(())

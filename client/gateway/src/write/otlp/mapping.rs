@@ -2,11 +2,13 @@
 //! `telegraf-prometheus-v1`, the default schema of the OpenTelemetry Collector's exporter for
 //! InfluxDB: a measurement for each metric, and a field for each value of a data point.
 //!
-//! Invariant: every data point of a request is in a batch, left out because it has no value, or
-//! refused with a reason. A point with the flag for no recorded value becomes a row that has only
-//! the annotation [`STALE`]. Exemplars are not stored: each would be a series of its own.
+//! Invariant: every data point of a request is in a batch, part of another point's row, left out
+//! because it has no value, or refused with a reason. A point with the flag for no recorded value
+//! becomes a row that has only the annotation [`STALE`]. No float field can hold NaN or an
+//! infinity, so their bits go into an integer field, as in remote write. Exemplars are not stored:
+//! each would be a series of its own.
 
-use quorate_client::{Batch, Value};
+use quorate_client::{Batch, FieldType, Value};
 use quorate_protocol::map::Schema;
 use quorate_protocol::{
     batch::{MeasurementBuilder, RowRef},
@@ -14,11 +16,12 @@ use quorate_protocol::{
 };
 
 use super::{
-    annotations::{Annotation, DELTA, STALE, START},
+    annotations::{Annotation, BITS_SUFFIX, DELTA, SAMPLE_BITS, STALE, START},
     attributes::{self, AttributeTag},
+    collisions::{CollisionVerdict, CollisionVerdicts},
     number::{InexactNumber, fit},
     point::{DataPoint, MAX_BUCKETS},
-    walk::{OtlpMetric, OtlpMetricKind, OtlpWalk, OtlpWalkStep},
+    walk::{OtlpWalk, OtlpWalkStep},
 };
 use crate::{
     encoding::{escape, protobuf::MalformedBody},
@@ -37,8 +40,12 @@ const VALUE_COST: usize = 16;
 /// Why a data point cannot be stored.
 #[derive(Debug, thiserror::Error)]
 enum DataPointFault {
-    #[error("exponential histograms are not stored; let the sender use explicit buckets")]
-    Exponential,
+    #[error(
+        "streams whose values cannot be added up have the same tags and time, so only one is \
+         stored; they may differ in an empty attribute, the type of an attribute, an attribute \
+         that another one hides, or their unit or kind"
+    )]
+    Collision,
     #[error("a data point has no time")]
     NoTime,
     #[error("a data point has more than {MAX_BUCKETS} buckets or quantiles")]
@@ -56,9 +63,7 @@ enum DataPointFault {
 impl DataPointFault {
     const fn cause(&self) -> RefusalCause {
         match self {
-            Self::Exponential | Self::Inexact(InexactNumber::Integer(_)) => {
-                RefusalCause::Unsupported
-            }
+            Self::Collision | Self::Inexact(InexactNumber::Integer(_)) => RefusalCause::Unsupported,
             Self::Buckets
             | Self::TooLong
             | Self::Point(PointError::KeyTooLong { .. } | PointError::StringTooLong { .. }) => {
@@ -80,38 +85,70 @@ pub(super) struct OtlpRowMapping<'a> {
     point_tags: Vec<AttributeTag<'a>>,
     point: DataPoint,
     names: BucketNames,
+    collisions: Option<CollisionVerdicts>,
     pub(super) intake: BatchIntake,
 }
 
 impl<'a> OtlpRowMapping<'a> {
-    pub(super) fn new(request: &'a [u8], schema: Option<Schema<'a>>) -> Self {
+    pub(super) fn new(
+        request: &'a [u8],
+        schema: Option<Schema<'a>>,
+        collisions: Option<CollisionVerdicts>,
+    ) -> Self {
         Self {
             walk: OtlpWalk::new(request),
             schema,
             point_tags: Vec::new(),
             point: DataPoint::default(),
             names: BucketNames::default(),
+            collisions,
             intake: BatchIntake::default(),
         }
+    }
+
+    /// Reads data points until the batch is full, or the request ends.
+    pub(super) fn fill_batch(&mut self) -> Result<(), MalformedBody> {
+        while !self.intake.is_full() {
+            match self.walk.step()? {
+                Some(OtlpWalkStep::Point(message)) => self.add(message)?,
+                Some(OtlpWalkStep::Entered(cost)) => self.intake.spend(cost),
+                None => break,
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the filled first batch has the whole request, and no two data points of one series.
+    pub(super) fn has_each_series_once(&self) -> bool {
+        let mut measurements = self.intake.batch.measurements().iter();
+        !self.intake.is_full()
+            && self.intake.rejected.points == 0
+            && measurements.all(|measurement| measurement.len() == measurement.series_count())
     }
 
     /// Parses one data point, and adds its row to the batch or records why it has none.
     fn add(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
         self.intake.count(1);
-        let OtlpMetric { name, kind, .. } = self.walk.metric;
-        if kind != OtlpMetricKind::Exponential {
-            self.point_tags.clear();
-            // The protobuf field number of the attributes depends on the kind of data point.
-            let number = if kind == OtlpMetricKind::Histogram { 9 } else { 7 };
-            attributes::read(&mut self.point_tags, &mut 0, message, number)?;
-            attributes::sort_and_dedup(&mut self.point_tags);
-            self.point.read(kind, message)?;
-        }
-        match self.row(name, kind) {
+        let metric = self.walk.metric;
+        self.point_tags.clear();
+        attributes::read(&mut self.point_tags, &mut 0, message, metric.kind.attributes_field())?;
+        attributes::sort_and_dedup(&mut self.point_tags);
+        self.point.read(&metric, message)?;
+
+        let added = match self.collisions.as_mut().and_then(CollisionVerdicts::next_point) {
+            None => self.row(),
+            Some(CollisionVerdict::Total(total)) => {
+                self.point = *total;
+                self.row()
+            }
+            Some(CollisionVerdict::Included) => Ok(true),
+            Some(CollisionVerdict::Refused) => Err(DataPointFault::Collision),
+        };
+        match added {
             Ok(true) => {}
             Ok(false) => self.intake.left_out += 1,
             Err(fault) => {
-                let reason = || format!("metric {}: {fault}", quoted(name));
+                let reason = || format!("metric {}: {fault}", quoted(metric.name));
                 self.intake.rejected.refuse(fault.cause(), 1, reason);
             }
         }
@@ -119,33 +156,41 @@ impl<'a> OtlpRowMapping<'a> {
     }
 
     /// Adds the row of the data point that has been read. Returns false if the point has no value.
-    fn row(&mut self, metric: &[u8], kind: OtlpMetricKind) -> Result<bool, DataPointFault> {
-        if kind == OtlpMetricKind::Exponential {
-            return Err(DataPointFault::Exponential);
-        }
+    fn row(&mut self) -> Result<bool, DataPointFault> {
+        let metric = self.walk.metric;
         let point = &self.point;
         if point.empty {
-            return self.end_series(metric);
+            return self.end_series(metric.name);
         }
-        if !has_value(point) {
+        if !point.has_value() {
             return Ok(false);
         }
 
         check(point)?;
-        let name = if kind == OtlpMetricKind::Counter { "counter" } else { "gauge" };
-        let field = || Some(self.schema?.field(metric, name.as_bytes())?.kind);
-        let number = point.number.as_ref().map(|number| fit(number, field())).transpose()?;
+        let name = metric.main_field();
+        let field = || Some(self.schema?.field(metric.name, name.as_bytes())?.kind);
+        let finite = point.number.as_ref().filter(|number| is_finite(number));
+        let number = finite.map(|number| fit(number, field())).transpose()?;
         let tags = tags(&self.walk.tags, &self.point_tags, &mut self.intake)?;
-        self.intake.spend(
-            VALUE_COST * point.bounds.len() + FIELD_COST * self.names.build_names(&point.bounds),
-        );
+        self.intake
+            .spend(VALUE_COST * (point.bounds.len() + self.names.build_names(&point.bounds)));
 
-        let measurement = self.intake.batch.measurement(metric)?;
+        let measurement = self.intake.batch.measurement(metric.name)?;
         let row = begin_row(measurement, &tags, point.time, self.names.longest)?;
+        if let (None, Some(Value::Float(value))) = (&number, &point.number) {
+            set_bits(measurement, row, SAMPLE_BITS, *value)?;
+            return Ok(true);
+        }
+
+        let known_columns = measurement.columns().len();
         fill(measurement, row, point, name, number, &self.names.field_names)?;
-        if self.walk.metric.is_delta {
+        if metric.is_delta && metric.is_monotonic {
             set_annotation(measurement, row, DELTA)?;
         }
+
+        // The cost of a series covers the few fields of a point without buckets.
+        let new_columns = measurement.columns().len() - known_columns;
+        self.intake.spend(FIELD_COST * new_columns.min(point.bounds.len()));
         Ok(true)
     }
 
@@ -171,7 +216,10 @@ fn begin_row(
     longest: usize,
 ) -> Result<RowRef, PointError> {
     let series = escape::series(measurement, tags)?;
-    check_key_len(measurement.series_key(series).len(), longest.max(START.len()))?;
+    check_key_len(
+        measurement.series_key(series).len(),
+        START.len().max(longest + BITS_SUFFIX.len()),
+    )?;
     // A time beyond the range of an `i64` is also beyond the range of points, so it is refused
     // there.
     measurement.row(series, i64::try_from(time).unwrap_or(i64::MAX))
@@ -189,14 +237,8 @@ fn set_annotation(
 
 impl BatchSource for OtlpRowMapping<'_> {
     fn next_batch(&mut self) -> Result<Option<Batch>, MalformedBody> {
-        while !self.intake.is_full() {
-            match self.walk.step()? {
-                Some(OtlpWalkStep::Point(message)) => self.add(message)?,
-                Some(OtlpWalkStep::Entered(cost)) => self.intake.spend(cost),
-                None => return Ok(self.intake.rest()),
-            }
-        }
-        Ok(Some(self.intake.take()))
+        self.fill_batch()?;
+        Ok(if self.intake.is_full() { Some(self.intake.take()) } else { self.intake.rest() })
     }
 
     fn intake(&mut self) -> &mut BatchIntake {
@@ -223,18 +265,15 @@ fn tags<'t>(
         |tag: &&AttributeTag<'_>| point_tags.binary_search_by(|other| other.0.cmp(tag.0)).is_err();
     let all = above.iter().filter(missing).chain(point_tags);
     let all = all.map(|(key, value)| (*key, &value[..])).filter(|(_, value)| !value.is_empty());
-    let tags: Vec<_> = all.collect();
+    let mut tags = Vec::with_capacity(above.len() + point_tags.len());
+    tags.extend(all);
+
     let bytes: usize = tags.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
     intake.spend(batching::SERIES_COST + bytes.min(MAX_KEY_LEN));
     if bytes > MAX_KEY_LEN {
         return Err(DataPointFault::TooLong);
     }
     Ok(tags)
-}
-
-/// Whether the data point has a finite number, or a count of values.
-fn has_value(point: &DataPoint) -> bool {
-    point.number.as_ref().is_some_and(is_finite) || point.totals[0].is_some()
 }
 
 /// Refuses a data point that cannot become a row.
@@ -265,18 +304,38 @@ fn fill(
     let numbers = [(number_name, number), (START, start.map(Value::Integer))];
     let totals =
         TOTAL_FIELD_NAMES.into_iter().zip(point.totals.map(|total| total.map(Value::Float)));
-    let buckets =
-        names.iter().zip(&point.values).map(|(name, value)| (name.as_str(), (*value).into()));
+    // A summary without recent observations has NaN as its quantiles.
+    let buckets = names.iter().zip(&point.values).filter(|(_, value)| !value.is_nan());
+    let buckets = buckets.map(|(name, value)| (name.as_str(), (*value).into()));
     let scalars =
         numbers.into_iter().chain(totals).filter_map(|(name, value)| Some((name, value?)));
-    for (name, value) in scalars.chain(buckets).filter(|(_, value)| is_finite(value)) {
-        let column = measurement.column(name.as_bytes(), value.field_type())?;
-        measurement.set(row, column, value)?;
+    for (name, value) in scalars.chain(buckets) {
+        match value {
+            Value::Float(value) if !value.is_finite() => {
+                set_bits(measurement, row, &format!("{name}{BITS_SUFFIX}"), value)?;
+            }
+            value => {
+                let column = measurement.column(name.as_bytes(), value.field_type())?;
+                measurement.set(row, column, value)?;
+            }
+        }
     }
     Ok(())
 }
 
-/// Whether the value can be stored, which NaN and the infinities cannot.
+/// Stores a value that is not finite.
+#[cold]
+fn set_bits(
+    measurement: &mut MeasurementBuilder,
+    row: RowRef,
+    field: &str,
+    value: f64,
+) -> Result<(), PointError> {
+    let column = measurement.column(field.as_bytes(), FieldType::Integer)?;
+    measurement.set_integer(row, column, value.to_bits().cast_signed())
+}
+
+/// Whether a field of the value's type can hold it.
 fn is_finite(value: &Value) -> bool {
     !matches!(value, Value::Float(value) if !value.is_finite())
 }

@@ -6,7 +6,10 @@
 
 use quorate_client::Value;
 
-use super::walk::OtlpMetricKind;
+use super::{
+    exponential,
+    walk::{OtlpMetric, OtlpMetricKind},
+};
 use crate::encoding::protobuf::{MalformedBody, ProtobufFields, ProtobufValue as Wire};
 
 /// The most buckets or quantiles of a data point. Senders have 15 buckets by default.
@@ -16,7 +19,7 @@ const FLAGS_FIELD: u32 = 8;
 const HISTOGRAM_FLAGS: u32 = 10;
 
 /// A data point, without its attributes. Successive points reuse the same memory.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct DataPoint {
     /// Nanoseconds since the Unix epoch; 0 if there is none.
     pub(super) time: u64,
@@ -32,23 +35,25 @@ pub(super) struct DataPoint {
     pub(super) bounds: Vec<u64>,
     /// The cumulative count of each bucket, or the value of each quantile.
     pub(super) values: Vec<f64>,
-    /// The count of each bucket as it was sent, which is not cumulative.
-    counts: Vec<u64>,
+    /// The count of each bucket as it was sent. It is empty once the point has been read.
+    pub(super) counts: Vec<u64>,
 }
 
 impl DataPoint {
     /// Reads a data point, replacing the previous one.
     pub(super) fn read(
         &mut self,
-        kind: OtlpMetricKind,
+        metric: &OtlpMetric<'_>,
         message: &[u8],
     ) -> Result<(), MalformedBody> {
+        let kind = metric.kind;
         self.clear(kind);
         for field in ProtobufFields::of(message) {
             match (kind, field?) {
                 (_, (2, Wire::Fixed64(start))) => self.start = start,
                 (_, (3, Wire::Fixed64(time))) => self.time = time,
                 (OtlpMetricKind::Histogram, field) => self.read_histogram(field)?,
+                (OtlpMetricKind::Exponential, field) => self.read_exponential(field),
                 (OtlpMetricKind::Summary, field) => self.read_summary(field)?,
                 (_, (4, Wire::Fixed64(bits))) => self.number = Some(f64::from_bits(bits).into()),
                 (_, (6, Wire::Fixed64(bits))) => self.number = Some(bits.cast_signed().into()),
@@ -59,7 +64,25 @@ impl DataPoint {
         if kind == OtlpMetricKind::Histogram {
             self.add_up();
         }
+        if kind == OtlpMetricKind::Exponential {
+            exponential::read_buckets(self, message, metric.is_delta)?;
+        }
         Ok(())
+    }
+
+    /// Whether the data point has a number, or a count of values.
+    pub(super) const fn has_value(&self) -> bool {
+        self.number.is_some() || self.totals[0].is_some()
+    }
+
+    /// Whether each bucket or quantile has its value, and they are not too many.
+    pub(super) const fn has_valid_buckets(&self) -> bool {
+        self.values.len() <= MAX_BUCKETS && self.bounds.len() == self.values.len()
+    }
+
+    /// The memory of a copy of this data point, in bytes.
+    pub(super) const fn memory(&self) -> usize {
+        size_of::<Self>() + 8 * (self.bounds.len() + self.values.len())
     }
 
     fn clear(&mut self, kind: OtlpMetricKind) {
@@ -69,7 +92,9 @@ impl DataPoint {
         self.number = None;
         // Protobuf omits zeros, except in optional fields.
         self.totals = match kind {
-            OtlpMetricKind::Histogram => [Some(0.0), None, None, None],
+            OtlpMetricKind::Histogram | OtlpMetricKind::Exponential => {
+                [Some(0.0), None, None, None]
+            }
             OtlpMetricKind::Summary => [Some(0.0), Some(0.0), None, None],
             _ => [None; 4],
         };
@@ -90,6 +115,17 @@ impl DataPoint {
             _ => {}
         }
         Ok(())
+    }
+
+    fn read_exponential(&mut self, field: (u32, Wire<'_>)) {
+        match field {
+            (4, Wire::Fixed64(count)) => self.totals[0] = Some(count as f64),
+            (5, Wire::Fixed64(bits)) => self.totals[1] = Some(f64::from_bits(bits)),
+            (HISTOGRAM_FLAGS, Wire::Varint(flags)) => self.empty = flags & 1 == 1,
+            (12, Wire::Fixed64(bits)) => self.totals[2] = Some(f64::from_bits(bits)),
+            (13, Wire::Fixed64(bits)) => self.totals[3] = Some(f64::from_bits(bits)),
+            _ => {}
+        }
     }
 
     fn read_summary(&mut self, field: (u32, Wire<'_>)) -> Result<(), MalformedBody> {
@@ -124,8 +160,8 @@ impl DataPoint {
             self.bounds.push(f64::INFINITY.to_bits());
         }
         let mut sum = 0_u64;
-        self.values.extend(self.counts.iter().map(|count| {
-            sum = sum.saturating_add(*count);
+        self.values.extend(self.counts.drain(..).map(|count| {
+            sum = sum.saturating_add(count);
             sum as f64
         }));
     }

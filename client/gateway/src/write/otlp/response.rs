@@ -56,16 +56,22 @@ pub(super) fn of(encoding: OtlpEncoding, outcome: Result<BatchIntake, HttpRefusa
 
     let mut rejected = intake.rejected.points;
     let mut reasons = intake.rejected.reasons() + &intake.rejected.hint();
-    // If other points are stored, a point without a value is normal: it marks the end of a series.
+    // If other points are stored, a point without a value is no loss.
     if intake.stored == 0 && !intake.rejected.may_be_stored() {
         if intake.left_out > 0 {
             rejected += intake.left_out;
-            reasons = format!("{} data points have no finite value\n{reasons}", intake.left_out);
+            reasons = format!("{} data points have no value\n{reasons}", intake.left_out);
         } else if rejected == 0 {
             reasons =
                 "the OTLP request contains no data points in its field resourceMetrics".to_owned();
         }
         reasons = format!("nothing is stored: {}", reasons.trim_end());
+    }
+
+    // Several SDKs ignore `partial_success`, and log only a failure.
+    if intake.stored == 0 && rejected > 0 {
+        let refusal = HttpRefusal::invalid(reasons).with_losses(intake.rejected.losses());
+        return refused(encoding, &refusal);
     }
 
     if rejected == 0 && intake.stored > 0 {

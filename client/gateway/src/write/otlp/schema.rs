@@ -1,8 +1,8 @@
 //! The fields of OTLP's messages that the gateway reads, with their JSON names and protobuf
 //! numbers.
 //!
-//! Invariant: only the fields that `walk`, `attributes` and `point` read are listed. Everything
-//! else in a JSON body is skipped, as unknown fields must be.
+//! Invariant: only the fields that the other modules read are listed. Everything else
+//! in a JSON body is skipped, as unknown fields must be.
 
 /// The type of a field.
 #[derive(Clone, Copy, Debug)]
@@ -10,6 +10,8 @@ pub(super) enum OtlpFieldType {
     Text,
     /// A boolean, or an integer in variable-length encoding.
     Varint,
+    /// A signed integer in ZigZag encoding.
+    Signed,
     /// An enum, with the names of its values from 0 on. JSON may have the number or the name.
     Enum(&'static [&'static str]),
     /// An integer of eight bytes.
@@ -41,9 +43,10 @@ static RESOURCE_METRICS: [OtlpField; 2] = [
 
 static RESOURCE: [OtlpField; 1] = [field("attributes", 1, OtlpFieldType::Message(&KEY_VALUE))];
 
-static SCOPE_METRICS: [OtlpField; 2] = [
+static SCOPE_METRICS: [OtlpField; 3] = [
     field("scope", 1, OtlpFieldType::Message(&SCOPE)),
     field("metrics", 2, OtlpFieldType::Message(&METRIC)),
+    field("schemaUrl", 3, OtlpFieldType::Text),
 ];
 
 static SCOPE: [OtlpField; 3] = [
@@ -52,8 +55,10 @@ static SCOPE: [OtlpField; 3] = [
     field("attributes", 3, OtlpFieldType::Message(&KEY_VALUE)),
 ];
 
-static METRIC: [OtlpField; 6] = [
+static METRIC: [OtlpField; 8] = [
     field("name", 1, OtlpFieldType::Text),
+    field("description", 2, OtlpFieldType::Text),
+    field("unit", 3, OtlpFieldType::Text),
     field("gauge", 5, OtlpFieldType::Message(&NUMBERS)),
     field("sum", 7, OtlpFieldType::Message(&NUMBERS)),
     field("histogram", 9, OtlpFieldType::Message(&HISTOGRAM)),
@@ -81,8 +86,8 @@ static NUMBERS: [OtlpField; 3] = [
 static HISTOGRAM: [OtlpField; 2] =
     [field("dataPoints", 1, OtlpFieldType::Message(&HISTOGRAM_POINT)), TEMPORALITY];
 
-/// The points of exponential histograms are only counted, so their fields are not listed.
-static EXPONENTIAL: [OtlpField; 1] = [field("dataPoints", 1, OtlpFieldType::Message(&[]))];
+static EXPONENTIAL: [OtlpField; 2] =
+    [field("dataPoints", 1, OtlpFieldType::Message(&EXPONENTIAL_POINT)), TEMPORALITY];
 
 static SUMMARY: [OtlpField; 1] = [field("dataPoints", 1, OtlpFieldType::Message(&SUMMARY_POINT))];
 
@@ -108,6 +113,24 @@ static HISTOGRAM_POINT: [OtlpField; 10] = [
     field("max", 12, OtlpFieldType::Double),
 ];
 
+static EXPONENTIAL_POINT: [OtlpField; 12] = [
+    field("attributes", 1, OtlpFieldType::Message(&KEY_VALUE)),
+    field("startTimeUnixNano", 2, OtlpFieldType::Fixed),
+    field("timeUnixNano", 3, OtlpFieldType::Fixed),
+    field("count", 4, OtlpFieldType::Fixed),
+    field("sum", 5, OtlpFieldType::Double),
+    field("scale", 6, OtlpFieldType::Signed),
+    field("zeroCount", 7, OtlpFieldType::Fixed),
+    field("positive", 8, OtlpFieldType::Message(&BUCKETS)),
+    field("negative", 9, OtlpFieldType::Message(&BUCKETS)),
+    field("flags", 10, OtlpFieldType::Varint),
+    field("min", 12, OtlpFieldType::Double),
+    field("max", 13, OtlpFieldType::Double),
+];
+
+static BUCKETS: [OtlpField; 2] =
+    [field("offset", 1, OtlpFieldType::Signed), field("bucketCounts", 2, OtlpFieldType::Varint)];
+
 static SUMMARY_POINT: [OtlpField; 7] = [
     field("attributes", 7, OtlpFieldType::Message(&KEY_VALUE)),
     field("startTimeUnixNano", 2, OtlpFieldType::Fixed),
@@ -124,7 +147,11 @@ static QUANTILE: [OtlpField; 2] =
 static KEY_VALUE: [OtlpField; 2] =
     [field("key", 1, OtlpFieldType::Text), field("value", 2, OtlpFieldType::Message(&ANY))];
 
-/// `AnyValue`. Bytes are Base64 in JSON, and in tags too, so they stay text.
+/// Bytes are Base64 in JSON, and in tags too, so they stay text. This field of `AnyValue`, which
+/// OTLP does not have, keeps them apart from strings.
+pub(super) const BASE64_FIELD: u32 = 1_000;
+
+/// `AnyValue`
 static ANY: [OtlpField; 7] = [
     field("stringValue", 1, OtlpFieldType::Text),
     field("boolValue", 2, OtlpFieldType::Varint),
@@ -132,7 +159,7 @@ static ANY: [OtlpField; 7] = [
     field("doubleValue", 4, OtlpFieldType::Double),
     field("arrayValue", 5, OtlpFieldType::Message(&ARRAY)),
     field("kvlistValue", 6, OtlpFieldType::Message(&LIST)),
-    field("bytesValue", 1, OtlpFieldType::Text),
+    field("bytesValue", BASE64_FIELD, OtlpFieldType::Text),
 ];
 
 static ARRAY: [OtlpField; 1] = [field("values", 1, OtlpFieldType::Message(&ANY))];

@@ -4,14 +4,16 @@
 use prost::Message;
 use quorate_client::Point;
 
-use super::{mapping::OtlpRowMapping, *};
+use super::*;
 use crate::{
     encoding::protobuf::MalformedBody, http::memory_budget::MemoryBudget,
     write::batching::BatchSource,
 };
 
 mod answers;
+mod colliding_streams;
 mod encodings;
+mod exponential_histograms;
 mod messages;
 
 use messages::*;
@@ -32,7 +34,10 @@ fn line(point: &Point) -> String {
 }
 
 fn map(body: &[u8]) -> Result<Outcome, MalformedBody> {
-    let mut mapping = OtlpRowMapping::new(body, None);
+    let body = Bytes::copy_from_slice(body);
+    let memory_budget = MemoryBudget::new(1 << 30);
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let mut mapping = runtime.block_on(map_rows(&body, None, &memory_budget)).unwrap();
     let mut outcome = Outcome::default();
     while let Some(batch) = mapping.next_batch()? {
         outcome.batches.push(batch.rows());
@@ -200,13 +205,8 @@ fn a_data_point_that_cannot_be_stored_is_named_and_costs_no_other() {
         explicit_bounds: vec![1.0; 1_000],
         ..Default::default()
     };
-    let exponential = Some(Numbers { data_points: vec![number(1.0)], ..Default::default() });
 
     let cases = [
-        (
-            Metric { name: "bad".to_owned(), exponential, ..Default::default() },
-            "metric bad: exponential histograms are not stored",
-        ),
         (
             gauge("bad", NumberPoint { time: 0, ..number(1.0) }),
             "metric bad: a data point has no time",
@@ -244,12 +244,32 @@ fn a_data_point_without_a_value_is_left_out() {
     let metrics = vec![
         gauge("a", nothing),
         gauge("a", timeless),
-        gauge("a", number(f64::NAN)),
-        gauge("a", number(f64::INFINITY)),
         Metric { name: "a".to_owned(), ..Default::default() },
     ];
     let outcome = outcome(metrics);
-    assert_eq!((outcome.left_out, outcome.refused, outcome.lines.len()), (4, 0, 0));
+    assert_eq!((outcome.left_out, outcome.refused, outcome.lines.len()), (2, 0, 0));
+}
+
+#[test]
+fn values_that_are_not_finite_are_stored_as_bits() {
+    let infinite = Some(f64::INFINITY);
+    let took =
+        HistogramPoint { time: 5, count: 1, sum: infinite, max: infinite, ..Default::default() };
+    let outcome = outcome(vec![
+        gauge("a", NumberPoint { start: 3, ..number(f64::INFINITY) }),
+        gauge("b", number(f64::NEG_INFINITY)),
+        gauge("c", number(f64::NAN)),
+        histogram("d", took),
+    ]);
+
+    let expected = [
+        "a value_bits=9218868437227405312i 5",
+        "b value_bits=-4503599627370496i 5",
+        "c value_bits=9221120237041090560i 5",
+        "d count=1,max_value_bits=9218868437227405312i,sum_value_bits=9218868437227405312i 5",
+    ];
+    assert_eq!(outcome.lines, expected);
+    assert_eq!((outcome.left_out, outcome.refused), (0, 0));
 }
 
 #[test]

@@ -10,11 +10,14 @@ use crate::encoding::protobuf::{self, MalformedBody, ProtobufFields, ProtobufVal
 
 /// The number of the field that holds the next lower level, in a request and in each kind of
 /// metric.
-const RESOURCES_FIELD: u32 = 1;
-const DATA_POINTS: u32 = 1;
+pub(super) const RESOURCES_FIELD: u32 = 1;
+pub(super) const DATA_POINTS: u32 = 1;
 /// The same number in a resource and in a scope, where field 1 describes the level itself.
-const SCOPES_FIELD: u32 = 2;
-const METRICS_FIELD: u32 = 2;
+pub(super) const SCOPES_FIELD: u32 = 2;
+pub(super) const METRICS_FIELD: u32 = 2;
+
+/// The tags for the name and the version of a scope.
+pub(super) const SCOPE_TAGS: [&[u8]; 2] = [b"otel.library.name", b"otel.library.version"];
 
 /// The values of `aggregation_temporality`.
 const TEMPORALITY_DELTA: u64 = 1;
@@ -29,8 +32,9 @@ pub(super) enum OtlpMetricKind {
     /// The metric's kind is unknown or missing. It has no data points.
     #[default]
     Nothing,
-    /// Gauges, and sums that may fall or begin again with every data point.
     Gauge,
+    /// Sums that may fall or begin again with every data point. They are stored like gauges.
+    Sum,
     /// Sums that only rise.
     Counter,
     Histogram,
@@ -38,14 +42,76 @@ pub(super) enum OtlpMetricKind {
     Summary,
 }
 
+impl OtlpMetricKind {
+    /// The number of the field that has the attributes of a data point.
+    pub(super) const fn attributes_field(self) -> u32 {
+        match self {
+            Self::Histogram => 9,
+            Self::Exponential => 1,
+            _ => 7,
+        }
+    }
+}
+
 /// The metric that is being read.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct OtlpMetric<'a> {
     pub(super) name: &'a [u8],
+    pub(super) unit: &'a [u8],
     pub(super) kind: OtlpMetricKind,
-    /// Whether it is a monotonic sum or a histogram whose points count only since the previous
-    /// export.
+    /// Whether its points count only since the previous export.
     pub(super) is_delta: bool,
+    /// Whether it is a monotonic sum or a histogram.
+    pub(super) is_monotonic: bool,
+}
+
+impl<'a> OtlpMetric<'a> {
+    /// Reads a metric, and returns it with the fields that have its data points. `schema` lists the
+    /// names of these field numbers.
+    pub(super) fn read(message: &'a [u8]) -> Result<(Self, ProtobufFields<'a>), MalformedBody> {
+        let mut metric = Self::default();
+        let mut data: &[u8] = &[];
+        for field in ProtobufFields::of(message) {
+            let (number, ProtobufValue::Bytes(bytes)) = field? else { continue };
+            match number {
+                1 => metric.name = bytes,
+                3 => metric.unit = bytes,
+                5 => (metric.kind, data) = (OtlpMetricKind::Gauge, bytes),
+                7 => (metric.kind, data) = (OtlpMetricKind::Sum, bytes),
+                9 => (metric.kind, data) = (OtlpMetricKind::Histogram, bytes),
+                10 => (metric.kind, data) = (OtlpMetricKind::Exponential, bytes),
+                11 => (metric.kind, data) = (OtlpMetricKind::Summary, bytes),
+                _ => {}
+            }
+        }
+
+        match metric.kind {
+            OtlpMetricKind::Sum => {
+                let (temporality, is_monotonic) = aggregation(data)?;
+                metric.is_delta = temporality == TEMPORALITY_DELTA;
+                metric.is_monotonic = is_monotonic;
+                if is_monotonic && temporality == TEMPORALITY_CUMULATIVE {
+                    metric.kind = OtlpMetricKind::Counter;
+                }
+            }
+            OtlpMetricKind::Histogram | OtlpMetricKind::Exponential => {
+                let (temporality, _) = aggregation(data)?;
+                metric.is_delta = temporality == TEMPORALITY_DELTA;
+                metric.is_monotonic = true;
+            }
+            _ => {}
+        }
+        Ok((metric, ProtobufFields::of(data)))
+    }
+
+    /// The field that has the value of a data point, or its count of values.
+    pub(super) const fn main_field(&self) -> &'static str {
+        match self.kind {
+            OtlpMetricKind::Nothing | OtlpMetricKind::Gauge | OtlpMetricKind::Sum => "gauge",
+            OtlpMetricKind::Counter => "counter",
+            _ => "count",
+        }
+    }
 }
 
 /// The position of a traversal.
@@ -95,7 +161,7 @@ impl<'a> OtlpWalk<'a> {
             return Ok(Some(OtlpWalkStep::Point(point)));
         }
         if let Some(metric) = self.metrics.next_bytes(METRICS_FIELD)? {
-            self.enter_metric(metric)?;
+            (self.metric, self.points) = OtlpMetric::read(metric)?;
         } else if let Some(scope) = self.scopes.next_bytes(SCOPES_FIELD)? {
             self.enter_scope(scope)?;
             let copied: usize = self.tags.iter().map(attributes::own_bytes).sum();
@@ -127,45 +193,15 @@ impl<'a> OtlpWalk<'a> {
         while let Some(scope) = about.next_bytes(1)? {
             // The scope's name and version are in fields 1 and 2.
             let (name, version) = protobuf::pair(scope)?;
-            for (key, value) in [("otel.library.name", name), ("otel.library.version", version)] {
+            for (key, value) in SCOPE_TAGS.into_iter().zip([name, version]) {
                 if !value.is_empty() {
-                    self.tags.push((key.as_bytes(), Cow::Borrowed(value)));
+                    self.tags.push((key, Cow::Borrowed(value)));
                 }
             }
             attributes::read(&mut self.tags, &mut generated_bytes, scope, 3)?;
         }
         attributes::sort_and_dedup(&mut self.tags);
         self.metrics = ProtobufFields::of(message);
-        Ok(())
-    }
-
-    /// Reads the name and the kind of a metric. `schema` lists the names of these field numbers.
-    fn enter_metric(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
-        self.metric = OtlpMetric::default();
-        self.points = ProtobufFields::default();
-        for field in ProtobufFields::of(message) {
-            let (kind, is_delta, data) = match field? {
-                (1, ProtobufValue::Bytes(name)) => {
-                    self.metric.name = name;
-                    continue;
-                }
-                (5, ProtobufValue::Bytes(data)) => (OtlpMetricKind::Gauge, false, data),
-                (7, ProtobufValue::Bytes(data)) => match aggregation(data)? {
-                    (TEMPORALITY_CUMULATIVE, true) => (OtlpMetricKind::Counter, false, data),
-                    (TEMPORALITY_DELTA, true) => (OtlpMetricKind::Gauge, true, data),
-                    _ => (OtlpMetricKind::Gauge, false, data),
-                },
-                (9, ProtobufValue::Bytes(data)) => {
-                    (OtlpMetricKind::Histogram, aggregation(data)?.0 == TEMPORALITY_DELTA, data)
-                }
-                (10, ProtobufValue::Bytes(data)) => (OtlpMetricKind::Exponential, false, data),
-                (11, ProtobufValue::Bytes(data)) => (OtlpMetricKind::Summary, false, data),
-                _ => continue,
-            };
-            self.metric.kind = kind;
-            self.metric.is_delta = is_delta;
-            self.points = ProtobufFields::of(data);
-        }
         Ok(())
     }
 }

@@ -46,8 +46,11 @@ async fn marks_change_no_call_on_a_wildcard_or_a_pattern() {
 
 #[tokio::test]
 async fn staleness_markers_are_no_numbers_unless_they_are_named_or_copied() {
-    let source =
-        stored("up value=20 1\nup value_bits=9218868437227405314i 2\nown value_bits=1.5 1").await;
+    let source = stored(
+        "up value=20 1\nup value_bits=9218868437227405314i 2\n\
+         own value_bits=1.5,sum_value_bits=9218868437227405312i 1",
+    )
+    .await;
     for (text, expected) in [
         ("SELECT max(*), sum(/value/) FROM up", "20.0 20.0"),
         ("SELECT count(*) FROM (SELECT * FROM up)", "1"),

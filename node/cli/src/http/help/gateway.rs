@@ -48,7 +48,7 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_gateway_left_out_total",
         Counter,
-        "Data points of OTLP without a finite value, which the gateway left out.",
+        "Data points of OTLP without a value, which the gateway left out.",
     ),
     (
         "quorate_gateway_logins_limited_total",

@@ -58,17 +58,19 @@ fn a_request_from_which_nothing_is_stored_says_so() {
         let mut intake = intake(stored, refused);
         intake.left_out = left_out;
         let (status, _, body) = read(response::of(OtlpEncoding::Protobuf, Ok(intake)));
-        assert_eq!(status, 200);
+        if status != 200 {
+            return Some((status, RpcStatus::decode(&body[..]).unwrap().message));
+        }
         let partial = ExportResponse::decode(&body[..]).unwrap().partial_success;
-        partial.map(|partial| (partial.rejected_data_points, partial.error_message))
+        partial.map(|partial| (status, partial.error_message))
     };
-    assert_eq!(told(0, 2, 0), Some((2, "nothing is stored: metric m: why".to_owned())));
-    let empty = "nothing is stored: 3 data points have no finite value";
-    assert_eq!(told(0, 0, 3), Some((3, empty.to_owned())));
-    assert_eq!(told(0, 2, 3), Some((5, format!("{empty}\nmetric m: why"))));
+    assert_eq!(told(0, 2, 0), Some((400, "nothing is stored: metric m: why".to_owned())));
+    let empty = "nothing is stored: 3 data points have no value";
+    assert_eq!(told(0, 0, 3), Some((400, empty.to_owned())));
+    assert_eq!(told(0, 2, 3), Some((400, format!("{empty}\nmetric m: why"))));
     let none =
         "nothing is stored: the OTLP request contains no data points in its field resourceMetrics";
-    assert_eq!((told(0, 0, 0), told(1, 0, 3)), (Some((0, none.to_owned())), None));
+    assert_eq!((told(0, 0, 0), told(1, 0, 3)), (Some((200, none.to_owned())), None));
 }
 
 /// Those who have no token, say.

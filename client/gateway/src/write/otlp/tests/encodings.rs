@@ -47,12 +47,13 @@ fn json_is_read_as_the_specification_says() {
         format!(r#"g,i=12,l=[0.5\,null],m={{"k":"AQI\="}},{tags} gauge=3 2"#),
         format!("g,{tags} gauge=-9007199254740994 1544712660300000000"),
         format!("g,{tags} gauge=5 1544712660300000001"),
+        format!("g,{tags} value_bits=9221120237041090560i 3"),
         format!(r#"h,{tags} +Inf=3,2=1,count=3,max=2.5,min=1,otel_temporality="delta",sum=4.5 5"#),
         format!("q,{tags} 0.5=1,count=2,sum=3 6"),
         format!("s,{tags} counter=1 4"),
     ];
     assert_eq!(outcome.lines, expected);
-    assert_eq!((outcome.left_out, outcome.refused), (1, 1));
+    assert_eq!((outcome.left_out, outcome.refused), (0, 1));
 }
 
 #[test]

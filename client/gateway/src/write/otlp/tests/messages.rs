@@ -54,7 +54,7 @@ pub(super) struct Metric {
     #[prost(message, optional, tag = "9")]
     pub(super) histogram: Option<Histogram>,
     #[prost(message, optional, tag = "10")]
-    pub(super) exponential: Option<Numbers>,
+    pub(super) exponential: Option<Exponential>,
     #[prost(message, optional, tag = "11")]
     pub(super) summary: Option<Summary>,
 }
@@ -115,6 +115,46 @@ pub(super) struct HistogramPoint {
     pub(super) min: Option<f64>,
     #[prost(double, optional, tag = "12")]
     pub(super) max: Option<f64>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Exponential {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) data_points: Vec<ExponentialPoint>,
+    #[prost(int32, tag = "2")]
+    pub(super) aggregation_temporality: i32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ExponentialPoint {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) attributes: Vec<KeyValue>,
+    #[prost(fixed64, tag = "3")]
+    pub(super) time: u64,
+    #[prost(fixed64, tag = "4")]
+    pub(super) count: u64,
+    #[prost(double, optional, tag = "5")]
+    pub(super) sum: Option<f64>,
+    #[prost(sint32, tag = "6")]
+    pub(super) scale: i32,
+    #[prost(fixed64, tag = "7")]
+    pub(super) zero_count: u64,
+    #[prost(message, optional, tag = "8")]
+    pub(super) positive: Option<Buckets>,
+    #[prost(message, optional, tag = "9")]
+    pub(super) negative: Option<Buckets>,
+    #[prost(double, optional, tag = "12")]
+    pub(super) min: Option<f64>,
+    #[prost(double, optional, tag = "13")]
+    pub(super) max: Option<f64>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Buckets {
+    #[prost(sint32, tag = "1")]
+    pub(super) offset: i32,
+    #[prost(uint64, repeated, tag = "2")]
+    pub(super) bucket_counts: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, Message)]
