@@ -27,6 +27,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::id::NodeId;
 use quorate_transport::env::Clock;
 
+pub(crate) use self::ask::{ReadTimesAndGrace, TimesAndGrace};
 use self::{
     floor::VersionFloor,
     median::{MedianBounds, PeerClockTimes},
@@ -63,6 +64,8 @@ struct ClockReading {
     wall_ns: u64,
     /// The member's trusted time, or 0 if it has not reported one.
     trusted_ns: u64,
+    /// How long the member wants to keep expired groups, or 0 if it has not reported that.
+    grace_ns: u64,
     /// The time of the reading, by this node's steady clock.
     at_ns: u64,
     /// The largest possible error of the reading.
@@ -115,6 +118,17 @@ impl ClusterClock {
         let known = self.known.load();
         let (own, median) = self.median(&known);
         median.latest.unwrap_or_else(|| known.others.highest(own, self.since(&known)))
+    }
+
+    /// The longest time for which another member wants to keep expired groups, in ns. A member that
+    /// is down counts with its last answer.
+    pub(crate) fn longest_grace_ns(&self) -> u64 {
+        let readings = self.readings.locked();
+        let graces = readings.values().map(|clock| match clock {
+            PeerClock::Clock(reading) => reading.grace_ns,
+            PeerClock::Unsupported => 0,
+        });
+        graces.max().unwrap_or(0)
     }
 
     /// The time in ns since the estimate was made.

@@ -3,7 +3,10 @@
 
 use std::{
     collections::BTreeSet,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -247,6 +250,52 @@ fn a_boundary_is_crossed_without_a_majority_for_metadata() {
         assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &cluster.ids()).await;
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn nothing_expires_while_any_member_has_paused_the_retention() {
+    simulated(async {
+        static IS_PAUSED: AtomicBool = AtomicBool::new(true);
+        const PAUSING: NodeId = NodeId(3);
+        let configure = |node: NodeId, config: &mut NodeConfig| {
+            let is_paused = node == PAUSING && IS_PAUSED.load(Ordering::Relaxed);
+            config.retention_grace_s = if is_paused { u64::MAX } else { 0 };
+            config.retention_check_s = 1;
+        };
+        let mut cluster = Cluster::simulated_with(Plan::of(3).configured(configure), 524).await;
+        let client = cluster.client().await;
+
+        let spec = PolicySpec {
+            name: "default".to_owned(),
+            duration: 0,
+            group_duration: HOUR,
+            replication: 3,
+        };
+        client
+            .change(Change::CreateDatabase { name: "db".to_owned(), policy: spec })
+            .await
+            .unwrap();
+        write_each(&client, &["db".to_owned()], now(&mut cluster) - 3 * DAY).await;
+        let one_day = PolicyChange { duration: Some(DAY), ..PolicyChange::default() };
+        client.change(alter(one_day)).await.unwrap();
+
+        // The member also counts while it is down, and so certainly is not the leader.
+        let groups = || policy(&client.map(), "db").groups.len();
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(groups(), 1);
+        cluster.kill(PAUSING);
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(groups(), 1);
+
+        IS_PAUSED.store(false, Ordering::Relaxed);
+        cluster.restart(PAUSING).await;
+        wait_for("the expiry", TIME_LIMIT, async || match groups() {
+            0 => Ok(()),
+            left => Err(format!("{left} groups")),
+        })
+        .await;
         cluster.finish().await;
     });
 }

@@ -1,4 +1,4 @@
-//! Reads the other members' clocks.
+//! Reads the other members' clocks, and how long each wants to keep expired groups.
 //!
 //! Invariant: the node asks all members at the same time, and waits for at most
 //! `transport.mute_after`.
@@ -7,15 +7,46 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{
+    frame::Message,
     id::NodeId,
     map::Node,
-    message::{ReadClock, ReadTimes},
+    message::{ReadClock, ReadTimes, Request, TimesRead},
 };
 use quorate_transport::{connection::Connection, pool::Pool};
+use serde::{Deserialize, Serialize};
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{ClockReading, ClusterClock, PeerClock};
 use crate::meta::Meta;
+
+/// A [`ReadTimes`] on a connection of protocol 1.10 or later. It has the same op and bytes.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct ReadTimesAndGrace {}
+
+/// The answer to [`ReadTimesAndGrace`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct TimesAndGrace {
+    pub(crate) times: TimesRead,
+    /// The node's `retention_grace_s`, in ns.
+    pub(crate) grace_ns: u64,
+}
+
+impl ReadTimesAndGrace {
+    /// The first minor version of the protocol that has the appended field.
+    pub(crate) const MINOR: u16 = 10;
+}
+
+impl Message for ReadTimesAndGrace {
+    const OP: u16 = ReadTimes::OP;
+}
+
+impl Message for TimesAndGrace {
+    const OP: u16 = TimesRead::OP;
+}
+
+impl Request for ReadTimesAndGrace {
+    type Reply = TimesAndGrace;
+}
 
 impl ClusterClock {
     /// Reads the clocks whose last reading is older than `every`, and computes the median again.
@@ -72,26 +103,40 @@ impl ClusterClock {
     async fn read(&self, connection: &Connection, timeout: Duration) {
         let asked_ns = self.own.steady_ns();
         let deadline = Instant::now() + timeout;
-        let answer = if connection.welcome().minor >= ReadTimes::MINOR {
-            let answer = connection.request(&ReadTimes {}, Bytes::new(), deadline).await;
-            let answer = answer
-                .inspect(|(reply, _)| self.floor.record_member_floor(connection.node(), reply));
-            answer.map(|(reply, _)| (reply.clock.wall_ns, reply.trusted_ns))
+
+        // Without an answer, the last reading stays in use.
+        let (wall_ns, trusted_ns, grace_ns) = if connection.welcome().minor >= ReadTimes::MINOR {
+            let answer = read_times(connection, deadline).await;
+            let Some(TimesAndGrace { times, grace_ns }) = answer else { return };
+            self.floor.record_member_floor(connection.node(), &times);
+            (times.clock.wall_ns, times.trusted_ns, grace_ns)
         } else {
             let answer = connection.request(&ReadClock {}, Bytes::new(), deadline).await;
-            answer.map(|(reply, _)| (reply.wall_ns, 0))
+            let Ok((clock, _)) = answer else { return };
+            (clock.wall_ns, 0, 0)
         };
-        // Without an answer, the last reading stays in use.
-        let Ok((wall_ns, trusted_ns)) = answer else { return };
+
         let error_ns = self.own.steady_ns().saturating_sub(asked_ns) / 2;
         let at_ns = asked_ns + error_ns;
         let reading = ClockReading {
             wall_ns,
             trusted_ns,
+            grace_ns,
             at_ns,
             error_ns,
             connection: connection.stable_id(),
         };
         self.record(connection.node(), PeerClock::Clock(reading));
     }
+}
+
+/// Asks a member for its times. One that cannot report its grace gets 0.
+async fn read_times(connection: &Connection, deadline: Instant) -> Option<TimesAndGrace> {
+    if connection.welcome().minor >= ReadTimesAndGrace::MINOR {
+        let answer = connection.request(&ReadTimesAndGrace {}, Bytes::new(), deadline).await;
+        return Some(answer.ok()?.0);
+    }
+
+    let (times, _) = connection.request(&ReadTimes {}, Bytes::new(), deadline).await.ok()?;
+    Some(TimesAndGrace { times, grace_ns: 0 })
 }

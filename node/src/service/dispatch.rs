@@ -30,6 +30,7 @@ use quorate_protocol::{
 use super::{NodeServices, change::LostVote, malformed};
 use crate::{
     anti_entropy,
+    clock::{ReadTimesAndGrace, TimesAndGrace},
     context::audit::{self, AuditEntry, describe},
     members::{directions, duplicates},
     meta::RaftOp,
@@ -70,6 +71,12 @@ pub(super) async fn dispatch(
             let median_ns = work.cx.clocks.now();
             Ok((ClockRead { wall_ns, median_ns }, Bytes::new()))
         }),
+        ReadTimes::OP if peer.minor >= ReadTimesAndGrace::MINOR => {
+            answer!(ReadTimesAndGrace, |_body| async move {
+                let grace_ns = work.cx.config.retention_grace_ns();
+                Ok(without_payload(TimesAndGrace { times: work.read_times(), grace_ns }))
+            })
+        }
         ReadTimes::OP => {
             answer!(ReadTimes, |_body| async move { Ok(without_payload(work.read_times())) })
         }

@@ -31,15 +31,17 @@ const MIN_TOMBSTONE_AGE_FOR_QUERIES_NS: u64 = 86_400_000_000_000;
 /// Proposes the deletion of expired groups and old tombstones.
 pub(crate) async fn expire(cx: Arc<NodeContext>) {
     let mut timer = cx.ticks().every(cx.config.retention_check());
-    let grace_ns = cx.config.retention_grace_ns();
+
+    // The longest grace counts, so one member can pause the retention of the whole cluster.
+    let grace_ns = || cx.config.retention_grace_ns().max(cx.clocks.longest_grace_ns());
     loop {
         timer.tick().await;
-        let is_over = |now| is_due(&cx.meta.map(), now, grace_ns);
+        let is_over = |now| is_due(&cx.meta.map(), now, grace_ns());
         if cx.meta.role() == RaftRole::Leader && cx.clocks.trusted().is_some_and(is_over) {
             // The clocks are read again, so that a clock that was corrected since deletes nothing.
             cx.read_clocks(Duration::ZERO).await;
             if cx.clocks.trusted().is_some_and(is_over) {
-                propose_change(&cx, Change::ExpireGroups { grace_ns }).await;
+                propose_change(&cx, Change::ExpireGroups { grace_ns: grace_ns() }).await;
             }
         }
 

@@ -257,7 +257,7 @@ impl ServicePlan {
         }
         if let Some(pause) = &self.paused.retention {
             tell(&format!(
-                "note: {pause}, so this node keeps points beyond their retention. In a cluster, every node needs that setting"
+                "note: {pause}, so this node keeps points beyond their retention, and so does its cluster"
             ));
         }
 
