@@ -202,6 +202,8 @@ impl PortionCopyAttempt<'_> {
         let columns: Vec<_> = table.fields.iter().map(PlannedField::column).collect();
         let mut read = scope.read(&columns, *span, "*");
         let mut builder = ImportBatchBuilder::default();
+        let mut series = 0;
+        let mut content = 0_u64;
 
         while let Some(mut answer) = read.next(context).await? {
             let fields = answer.columns.clone();
@@ -212,7 +214,10 @@ impl PortionCopyAttempt<'_> {
                 }
                 if row.begins_series {
                     builder.end_series();
+                    series = portions::series_of(table, row);
                 }
+                let hash = portions::hash_row(series, time, &table.fields[fields.clone()], cells);
+                content = content.wrapping_add(hash);
 
                 let cells =
                     fields.clone().zip(cells).filter(|(_, cell)| **cell != MsgpackToken::Nil);
@@ -226,7 +231,7 @@ impl PortionCopyAttempt<'_> {
                 }
             }
         }
-        self.finish(builder).await
+        Ok(Counts { content: Some(content), ..self.finish(builder).await? })
     }
 
     async fn copy_from_files(&mut self, extent: &Arc<ShardSetExtent>) -> Result<Counts, Error> {

@@ -2,10 +2,9 @@
 //! copies and compares. A portion is the values of one *table*, which is a measurement as the
 //! import has planned it, in a range of time. A *column* is one field of one series.
 //!
-//! InfluxDB counts and sums each field of each series by the hour. Strings and booleans have no
-//! sum, so they are read and hashed. Consecutive hours of a shard group form a portion until it is
-//! full. So empty years cost nothing, and a dense week is copied in many steps. From files, a
-//! portion is all that a table has in one set of shards.
+//! InfluxDB counts and sums each field of each series by the hour. Consecutive hours of a shard
+//! group form a portion until it is full. So empty years cost nothing, and a dense week is copied
+//! in many steps. From files, a portion is all that a table has in one set of shards.
 //!
 //! Invariants: the portions of a table do not overlap, and cover every value that was counted. The
 //! same data gives the same portions. A portion of a running InfluxDB lies within one shard group,
@@ -54,8 +53,8 @@ pub(crate) struct TablePortion {
     pub(crate) selection: PortionSource,
     pub(crate) span: TimeSpan,
     pub(crate) values: u64,
-    /// A hash of the counts, sums, strings and booleans of all series. It changes if a value is
-    /// added, overwritten or moved to another series. From files, it is a hash of all values.
+    /// A hash of the counts and sums of all series. It changes if a value is added or moved to
+    /// another series, or a number is overwritten. From files, it is a hash of all values.
     pub(crate) fingerprint: u64,
     /// A checksum of the counts: the wrapping sum of the [`column`] id of each value. The cluster
     /// has the same sum if it has the same counts in the same series.
@@ -138,8 +137,31 @@ pub(crate) fn identify(
     format!("{} {:?} {source} {cluster} {policy} {target}", context.source, source.database)
 }
 
+/// A hash of the values of a row, each with its series, field and time.
+pub(crate) fn hash_row(
+    series: u64,
+    time: i64,
+    fields: &[PlannedField],
+    cells: &[MsgpackToken],
+) -> u64 {
+    let mut sum = 0_u64;
+    for (field, cell) in fields.iter().zip(cells) {
+        let bits = match cell {
+            MsgpackToken::Float(number) => number.to_bits(),
+            MsgpackToken::Integer(number) => *number as u64,
+            MsgpackToken::Boolean(truth) => u64::from(*truth),
+            MsgpackToken::Text(text) => xxh3_64_with_seed(text, 0),
+            _ => continue,
+        };
+        let words = [time.to_le_bytes(), bits.to_le_bytes()];
+        let hash = xxh3_64_with_seed(words.as_flattened(), column(series, &field.key));
+        sum = sum.wrapping_add(hash);
+    }
+    sum
+}
+
 /// Identifies the series that a row gets in Quorate.
-fn series_of(table: &PlannedTable, row: &AnswerRow) -> u64 {
+pub(crate) fn series_of(table: &PlannedTable, row: &AnswerRow) -> u64 {
     let tags: Vec<_> = row.tags.iter().map(|(key, value)| (fix_tag(key), fix_tag(value))).collect();
     // The cluster cannot store a series with an invalid key, so all such series count as one
     // missing series.
@@ -333,73 +355,11 @@ async fn count_once(
             hours.entry(hour.span).and_modify(|others| others.add(&hour)).or_insert(hour);
         }
     }
-
-    if !hours.is_empty() {
-        hash_unsummed(context, table, scope, span, &mut hours).await?;
-    }
-
     let mut portions = Vec::new();
     for hour in hours.into_values() {
         append(&mut portions, hour);
     }
     Ok(portions)
-}
-
-/// Adds the strings and booleans of a span to the fingerprints of their hours. Their counts do not
-/// show that one was overwritten.
-async fn hash_unsummed(
-    context: &ImportContext,
-    table: &PlannedTable,
-    scope: &PeriodScope,
-    span: TimeSpan,
-    hours: &mut BTreeMap<TimeSpan, TablePortion>,
-) -> Result<(), Error> {
-    let fields = table.fields.iter().filter(|field| !field.kinds.iter().all(is_number));
-    let fields: Vec<&PlannedField> = fields.collect();
-    if fields.is_empty() {
-        return Ok(());
-    }
-
-    let columns: Vec<_> = fields.iter().map(|field| field.column()).collect();
-    let mut series = 0;
-    let mut read = scope.read(&columns, span, "*");
-    while let Some(mut answer) = read.next(context).await? {
-        let fields = &fields[answer.columns.clone()];
-        while let Some(row) = answer.next().await? {
-            if row.begins_series {
-                series = series_of(table, row);
-            }
-
-            // An hour that has got its first value since the count is left to the next run.
-            let (time, cells) = row.split_time()?;
-            let Some(hour) = hour_of(span, time).and_then(|hour| hours.get_mut(&hour)) else {
-                continue;
-            };
-            for (field, cell) in fields.iter().zip(cells) {
-                let seed = xxh3_64_with_seed(&time.to_le_bytes(), column(series, &field.key));
-                let hash = match cell {
-                    MsgpackToken::Text(text) => xxh3_64_with_seed(text, seed),
-                    MsgpackToken::Boolean(truth) => xxh3_64_with_seed(&[u8::from(*truth)], !seed),
-                    _ => continue,
-                };
-                hour.fingerprint = hour.fingerprint.wrapping_add(hash);
-            }
-        }
-    }
-    Ok(())
-}
-
-/// The part of a counted span that is in the hour of `time`.
-fn hour_of(within: TimeSpan, time: i64) -> Option<TimeSpan> {
-    if is_edge(within) {
-        return Some(within);
-    }
-    let start = time.saturating_sub(time.rem_euclid(HOUR));
-    within.clip(start, start.saturating_add(HOUR - 1))
-}
-
-const fn is_number(kind: &FieldType) -> bool {
-    !matches!(kind, FieldType::Boolean | FieldType::String)
 }
 
 fn columns(calls: &[CountOrSumCall<'_>]) -> Vec<SelectColumn> {
@@ -415,6 +375,7 @@ fn is_edge(span: TimeSpan) -> bool {
 /// otherwise ignore the shards in which the field has another type. InfluxDB casts between numeric
 /// types, so one call covers all of those.
 fn aggregate_calls(field: &PlannedField) -> Vec<CountOrSumCall<'_>> {
+    let is_number = |kind: &FieldType| !matches!(kind, FieldType::Boolean | FieldType::String);
     let call = |name, kind: FieldType| CountOrSumCall {
         text: format!("{name}({}::{})", quote(&field.source), kind.name()),
         field: &field.source,
@@ -438,7 +399,12 @@ fn hour_portion(
     row: &AnswerRow,
 ) -> Result<TablePortion, Error> {
     let (time, cells) = row.split_time()?;
-    let span = hour_of(within, time).ok_or_else(Error::malformed)?;
+    let span = if is_edge(within) {
+        Some(within)
+    } else {
+        within.clip(time, time.saturating_add(HOUR - 1))
+    };
+    let span = span.ok_or_else(Error::malformed)?;
 
     let mut values = 0_u64;
     let mut fingerprint = 0_u64;

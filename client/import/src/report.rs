@@ -27,6 +27,8 @@ pub struct Counts {
     /// The values that this run has left out, because Quorate has the same value, or has computed
     /// that result itself.
     pub(crate) equal: u64,
+    /// After the copy of one portion from a running InfluxDB, a hash of all values that were read.
+    pub(crate) content: Option<u64>,
     /// The values that InfluxDB still has although they are beyond the retention. They are not
     /// copied.
     pub expired: u64,

@@ -5,8 +5,11 @@
 //! a hash of the portion's source, its target, InfluxDB's counts for it, and the cluster's content
 //! after the copy.
 //!
+//! A value may be changed and changed back, so only the keys of a portion's last copy may count.
+//! Each copy therefore has a line that counts it, and its keys include that number.
+//!
 //! Invariant: a key is appended only after the cluster has acknowledged all of its portion. A lost
-//! or torn line only makes a later run copy that portion again, so the file needs no lock, and only
+//! or torn key only makes a later run copy that portion again, so the file needs no lock, and only
 //! its header needs a sync.
 
 use std::{
@@ -17,6 +20,7 @@ use std::{
 };
 
 use quorate_segment::disk::{self, SystemDisk};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::Error;
 
@@ -65,17 +69,41 @@ impl ImportStateFile {
         self.copied.contains(&key)
     }
 
-    /// Records a portion for later runs.
-    pub(crate) fn record(&self, key: u64) -> Result<(), Error> {
-        let Some((path, file)) = self.file.as_ref().filter(|_| !self.has(key)) else {
-            return Ok(());
-        };
+    /// The number of the last copy that earlier runs have made of the portion at this place.
+    pub(crate) fn copies(&self, place: u64) -> u64 {
+        let mut copies = 0;
+        while self.has(numbered(place, copies + 1)) {
+            copies += 1;
+        }
+        copies
+    }
+
+    /// Ends the validity of an earlier copy of the portion at this place, because this run begins
+    /// to overwrite it.
+    pub(crate) fn begin_copy(&self, place: u64) -> Result<(), Error> {
+        if self.copies(place) == 0 { Ok(()) } else { self.record_copy(place, &[]) }
+    }
+
+    /// Records this run's copy of the portion at this place, with its keys.
+    pub(crate) fn record_copy(&self, place: u64, keys: &[u64]) -> Result<(), Error> {
+        let count = numbered(place, self.copies(place) + 1);
+        self.record(&[&[count], keys].concat())
+    }
+
+    fn record(&self, keys: &[u64]) -> Result<(), Error> {
+        let Some((path, file)) = &self.file else { return Ok(()) };
+
         // The newline comes first, so that a torn line does not spoil the next one.
         let mut file = file;
-        let line = format!("\n{key:016x}");
-        file.write_all(line.as_bytes())
+        let lines: Vec<_> = keys.iter().map(|key| format!("\n{key:016x}")).collect();
+        file.write_all(lines.concat().as_bytes())
             .map_err(|source| Error::State { path: path.clone(), source })
     }
+}
+
+/// Combines a key with the number of a copy. Versions that count no copies have the number 0.
+pub(crate) fn numbered(key: u64, copy: u64) -> u64 {
+    if copy == 0 { key } else { xxh3_64_with_seed(&copy.to_be_bytes(), key) }
 }
 
 /// Reads and checks the header. Returns true if the file is empty, and so has no header yet.
@@ -98,12 +126,10 @@ mod tests {
         let path = directory.path().join("new/state");
         let keys = [u64::MAX, u64::MAX - 1, 7];
         let state = ImportStateFile::open(&path).unwrap();
-        for key in &keys[..2] {
-            state.record(*key).unwrap();
-        }
+        state.record(&keys[..2]).unwrap();
         let text = fs::read(&path).unwrap();
         fs::write(&path, &text[..text.len() - 3]).unwrap();
-        ImportStateFile::open(&path).unwrap().record(keys[2]).unwrap();
+        ImportStateFile::open(&path).unwrap().record(&keys[2..]).unwrap();
         let state = ImportStateFile::open(&path).unwrap();
         assert_eq!(keys.map(|key| state.has(key)), [true, false, true]);
     }

@@ -3,11 +3,11 @@
 //! planned measurement) in a range of time. The small portions of a *bundle* share their requests.
 //! A *first-start* import fills a new cluster unattended.
 //!
-//! Invariants: a portion is skipped only if it was copied completely into the same policy, and the
-//! counts and sums of its series have since changed on neither side. Equal counts on both sides are
-//! not enough, because the cluster may have other points. Every portion is compared, whether it was
-//! copied or skipped. Only a first-start import, which is the cluster's only writer, relies on the
-//! comparison of an earlier run.
+//! Invariants: a portion is skipped only if it was copied completely into the same policy, none of
+//! its values has changed in InfluxDB since, and the cluster's counts and sums are the same. Equal
+//! counts on both sides are not enough, because the cluster may have other points. Every portion is
+//! compared, whether it was copied or skipped. Only a first-start import, which is the cluster's
+//! only writer, relies on the comparison of an earlier run.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ use crate::{
     report::{Counts, RecordedCounts},
     source::InfluxSource,
     span::TimeSpan,
-    state::ImportStateFile,
+    state::{ImportStateFile, numbered},
     tasks::{BoundedTaskPool, ImportContext},
 };
 
@@ -130,6 +130,9 @@ async fn copy_together(
     bundle: PortionBundle,
     state: Arc<ImportStateFile>,
 ) -> Result<Vec<TableCounts>, Error> {
+    for portion in bundle.portions() {
+        state.begin_copy(place(&context, portion))?;
+    }
     let shared = copy_bundle(&context, &bundle).await?;
 
     let mut is_copied = shared.iter().map(Option::is_some);
@@ -139,7 +142,7 @@ async fn copy_together(
             for (portion, found) in
                 copied.portions().iter().zip(find_bundle(&context, &copied).await?)
             {
-                record(&state, key(&context, portion), &found)?;
+                record(&context, portion, &state, &found, None)?;
             }
         }
     }
@@ -225,7 +228,6 @@ async fn copy_portion(
     mode: CopyMode,
     state: &ImportStateFile,
 ) -> Result<Counts, Error> {
-    let key = key(context, portion);
     let counts = copy(context, portion, shown, mode).await?;
 
     // A running InfluxDB may have lost values since it has counted them.
@@ -234,17 +236,31 @@ async fn copy_portion(
         PortionSource::Files(_) => true,
     };
     if counts.refusal.is_none() && has_read_all && context.options.state.is_some() {
-        record(state, key, &find(context, portion).await?)?;
+        record(context, portion, state, &find(context, portion).await?, counts.content)?;
     }
     Ok(counts)
 }
 
-/// Records a portion that was copied completely, with what the cluster has in it now.
-fn record(state: &ImportStateFile, key: u64, found: &ClusterCounts) -> Result<(), Error> {
-    // The first key shows a later run whether the cluster's values have changed since. The second
-    // key lets it skip the portion.
-    state.record(key_of_result(key, found))?;
-    state.record(key)
+/// Records a portion that was copied completely, with what the cluster has in it now. `content` is
+/// the hash of the values that were read from a running InfluxDB.
+fn record(
+    context: &ImportContext,
+    portion: &TablePortion,
+    state: &ImportStateFile,
+    found: &ClusterCounts,
+    content: Option<u64>,
+) -> Result<(), Error> {
+    let place = place(context, portion);
+    let key = numbered(key(context, portion), state.copies(place) + 1);
+
+    // The last key lets a later run skip the portion. The others show it whether the values of
+    // either side have changed since.
+    let mut keys = vec![key_of_result(key, found)];
+    if let Some(content) = content {
+        keys.push(key_of_content(key, content));
+    }
+    keys.push(key);
+    state.record_copy(place, &keys)
 }
 
 /// Compares the portions of a bundle, unless an earlier run of a first-start import has done so.
@@ -286,10 +302,8 @@ async fn compare_portion(
     let counts = compare(context, portion, found).await?;
     let Some(state) = state else { return Ok(counts) };
 
-    // Counts alone would miss a value that was deleted in the cluster, if its series has received
-    // another value there.
     let has_changed = is_skipped(context, portion, state)
-        && !state.has(key_of_result(key(context, portion), found));
+        && has_changed_since_copy(context, portion, found, state).await?;
     if !has_changed && counts.missing == 0 {
         return Ok(counts);
     }
@@ -297,13 +311,52 @@ async fn compare_portion(
     // Nothing deletes values during a first start, so repeating a finished step would give the same
     // result.
     let mode = if context.options.is_first_start { CopyMode::Resume } else { CopyMode::Write };
+    state.begin_copy(place(context, portion))?;
     let copy = copy_portion(context, portion, portion.values, mode, state);
     compare_after(context, portion, copy).await
 }
 
-/// Whether an earlier run has copied the portion with the content that it has in InfluxDB now.
+/// Whether a skipped portion has changed on either side in a way that its key does not show.
+async fn has_changed_since_copy(
+    context: &Arc<ImportContext>,
+    portion: &TablePortion,
+    found: &ClusterCounts,
+    state: &ImportStateFile,
+) -> Result<bool, Error> {
+    // Counts alone would miss a value that was deleted in the cluster, if its series has received
+    // another value there.
+    let key = last_key(context, portion, state);
+    if !state.has(key_of_result(key, found)) {
+        return Ok(true);
+    }
+    if let PortionSource::Files(_) = portion.selection {
+        return Ok(false);
+    }
+
+    // A running InfluxDB's counts and sums show neither an overwritten string nor two swapped
+    // numbers. Reading all values takes long, so it follows the copy of the new points.
+    let read = copy(context, portion, portion.values, CopyMode::Rehearse).await?;
+    Ok(read.content.is_none_or(|content| !state.has(key_of_content(key, content))))
+}
+
+/// Whether an earlier run has copied the portion with the fingerprint that it has in InfluxDB now.
 fn is_skipped(context: &ImportContext, portion: &TablePortion, state: &ImportStateFile) -> bool {
-    !context.options.again && state.has(key(context, portion))
+    !context.options.again && state.has(last_key(context, portion, state))
+}
+
+/// The key of a portion in the state file, if it has not changed since its last copy.
+fn last_key(context: &ImportContext, portion: &TablePortion, state: &ImportStateFile) -> u64 {
+    numbered(key(context, portion), state.copies(place(context, portion)))
+}
+
+/// Identifies the table and the times of a portion, whatever values it has.
+fn place(context: &ImportContext, TablePortion { table, span, .. }: &TablePortion) -> u64 {
+    xxh3_64(format!("place {} {span}", portions::identify(context, table)).as_bytes())
+}
+
+/// Returns the key that identifies a portion together with all of InfluxDB's values in it.
+fn key_of_content(key: u64, content: u64) -> u64 {
+    xxh3_64_with_seed(&content.to_le_bytes(), !key)
 }
 
 /// Returns the key that identifies a portion together with the cluster's values in it.
@@ -311,7 +364,7 @@ fn key_of_result(key: u64, found: &ClusterCounts) -> u64 {
     xxh3_64_with_seed(&found.fingerprint.to_le_bytes(), key)
 }
 
-/// Identifies a portion in the state file.
+/// Identifies a portion with its fingerprint.
 fn key(
     context: &ImportContext,
     TablePortion { table, span, fingerprint, .. }: &TablePortion,

@@ -53,8 +53,8 @@ A value that was written into Quorate stays: the import replaces only values tha
 From the window of InfluxDB's last point on, Quorate computes the results of continuous queries itself.
 
 Run the same command again to continue after an interruption, or to catch up. The import copies only the
-time ranges that have changed, and deletes nothing. A running InfluxDB counts and sums each series by the
-hour, so edits of numbers that leave both as they were need --again. Strings and booleans are always read.
+time ranges that have changed, and deletes nothing. From a running InfluxDB, it first copies the hours with
+other counts or sums, and then reads all other values to find every edit. --from shortens that.
 
 At the end the import compares the counts of each series and field. The exit code is 1 if Quorate lacks
 a value, if a continuous query fails in that window, if a file or shard is left out, missing, damaged or

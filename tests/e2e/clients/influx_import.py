@@ -116,11 +116,12 @@ def queries_and_users_come_along(server: Influxd) -> None:
     wait_for_results(b"0.5", b"1.5", b"3", b"4")
 
 
-def overwritten_strings_and_booleans_are_found(server: Influxd) -> None:
-    """Neither changes a count or a sum."""
+def edits_that_keep_counts_and_sums_are_found(server: Influxd) -> None:
+    """Each edit is also taken back, to a state that an earlier run has copied."""
     server.run("CREATE DATABASE jobs")
-    for state, is_ok in [(b"running", b"false"), (b"done", b"false"), (b"done", b"true")]:
-        lines = b'job,id=7 n=1,ok=%s,state="%s" -1\njob,id=8 n=2 -1' % (is_ok, state)
+    first = b'job,id=7 n=1,ok=false,state="running" -3\njob,id=7 n=2 -2\njob,id=7 n=3 -1'
+    swapped = first.replace(b"n=2 -2", b"n=3 -2").replace(b"n=3 -1", b"n=2 -1")
+    for lines in [first, first.replace(b"running", b"done"), first, first.replace(b"false", b"true"), first, swapped, first]:
         server.write("jobs", lines)
         imported(server.url, "jobs")
         assert_has("jobs", lines)
@@ -474,7 +475,7 @@ def main() -> None:
         problems_come_first_and_have_a_way_out(server)
         queries_and_users_come_along(server)
         what_was_written_into_quorate_wins(server)
-        overwritten_strings_and_booleans_are_found(server)
+        edits_that_keep_counts_and_sums_are_found(server)
         an_old_switch_is_computed_through_a_chain(server)
         a_query_without_points_in_influxdb_goes_on(server)
         deletions_at_the_switch_have_a_way_out(server)
