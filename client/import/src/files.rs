@@ -104,8 +104,8 @@ impl InfluxFiles {
         Self { source, merges_runs: false }
     }
 
-    /// Reads all runs of a backup even if a later one takes the place of an earlier one. Points
-    /// that were deleted between them can return, so the import refuses such a backup by default.
+    /// Reads all runs of a backup that have the same shard, as partial runs need. Points that were
+    /// deleted between them can return, so the import refuses such a backup by default.
     #[must_use]
     pub fn merging_runs(self, merges_runs: bool) -> Self {
         Self { merges_runs, ..self }

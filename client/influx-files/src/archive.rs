@@ -33,8 +33,6 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 /// The limit for a header that carries a long path.
 const MAX_EXTENSION_BYTES: u64 = 64 << 10;
-/// How far into an archive its first TSM file is looked for.
-const MAX_SEARCHED_BYTES: u64 = 64 << 20;
 
 /// The archive of one shard from one run of a backup.
 #[derive(Clone, Debug)]
@@ -48,7 +46,7 @@ pub(crate) struct ShardArchive {
 impl ShardArchive {
     /// The database and policy in the path of its first file, if it has one that can be read.
     pub(crate) fn owner(&self) -> Option<PolicyName> {
-        let path = self.first_file("").ok()??.path;
+        let path = self.first_path().ok()??;
         let mut components = path.rsplit(['/', '\\']).skip(2);
 
         let policy = components.next()?;
@@ -57,63 +55,24 @@ impl ShardArchive {
 
     /// Whether it is sound and has no file, as for a shard without values.
     pub(crate) fn is_empty(&self) -> bool {
-        self.file.size > 0 && matches!(self.first_file(""), Ok(None))
+        self.file.size > 0 && matches!(self.first_path(), Ok(None))
     }
 
-    /// The first file whose name ends with `suffix`.
-    fn first_file(&self, suffix: &str) -> io::Result<Option<MemberHeader>> {
+    fn first_path(&self) -> io::Result<Option<String>> {
         let file = BufReader::new(File::open(&self.file.path)?);
         let reader: Box<dyn Read> =
             if self.is_gzip { Box::new(MultiGzDecoder::new(file)) } else { Box::new(file) };
 
-        // The limit bounds the memory for a header with a long path. A search must get past the
-        // tombstone that precedes a file.
-        let limit = if suffix.is_empty() { 2 * MAX_EXTENSION_BYTES } else { MAX_SEARCHED_BYTES };
-        let mut archive = tar::Archive::new(reader.take(limit));
+        // The limit bounds the memory for a header with a long path.
+        let mut archive = tar::Archive::new(reader.take(2 * MAX_EXTENSION_BYTES));
         for entry in archive.entries()? {
             let entry = entry?;
-            let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-            if entry.header().entry_type() == EntryType::Regular && path.ends_with(suffix) {
-                let modified = entry.header().mtime().ok();
-                return Ok(Some(MemberHeader { path, size: entry.size(), modified }));
+            if entry.header().entry_type() == EntryType::Regular {
+                return Ok(Some(String::from_utf8_lossy(&entry.path_bytes()).into_owned()));
             }
         }
         Ok(None)
     }
-}
-
-/// What an archive says about one of its files.
-#[derive(PartialEq, Eq)]
-struct MemberHeader {
-    path: String,
-    size: u64,
-    modified: Option<u64>,
-}
-
-/// Whether one of a shard's archives, which are ordered from old to new, takes the place of an
-/// earlier one, so that reading both could revive deleted points.
-///
-/// A backup does not record whether a run is full, but the first TSM file shows it. A full run
-/// begins with a file that an earlier run has too, or with the compaction of such files, which has
-/// no tombstones for the points that it has dropped. A run with `-since` begins with a new file,
-/// and one with `-start` or `-end` with another part of the same file.
-pub(crate) fn has_replacing_run(archives: &[ShardArchive]) -> bool {
-    if archives.len() < 2 {
-        return false;
-    }
-
-    let mut earlier = Vec::<MemberHeader>::new();
-    // The import reports an unreadable archive when it unpacks it.
-    for first in archives.iter().filter_map(|archive| archive.first_file(".tsm").ok()?) {
-        let name = first.path.rsplit(['/', '\\']).next().unwrap_or_default();
-        let is_compacted = FileNumber::parse(name, ".tsm").is_some_and(FileNumber::is_compacted);
-        let is_new = earlier.iter().all(|other| other.path != first.path);
-        if earlier.contains(&first) || (is_compacted && is_new && !earlier.is_empty()) {
-            return true;
-        }
-        earlier.push(first);
-    }
-    false
 }
 
 /// Unpacks the archives of a shard, which are ordered from old to new. Returns its files, from

@@ -139,12 +139,12 @@ pub enum Error {
         /// The metadata of another server.
         second: PathBuf,
     },
-    /// A later run of a backup takes the place of an earlier one, as two full runs do.
+    /// Several runs of a backup have the same shard, and nothing says whether they are full.
     #[error(
         "the backup has several runs with the same shard, so points that were deleted between \
          them could return"
     )]
-    ReplacingRuns {
+    SeveralRuns {
         /// How to read only the newest run.
         way_out: String,
     },
@@ -195,7 +195,7 @@ impl Error {
             Self::SwappedDirectories { .. } => &["swap the paths of the data and wal directories"],
             Self::Metadata { .. } => &["use another copy of that file", RECOVER_SHARDS_ADVICE],
             Self::NoMetadata { .. } => &["copy or name that file too", RECOVER_SHARDS_ADVICE],
-            Self::ReplacingRuns { way_out } => {
+            Self::SeveralRuns { way_out } => {
                 let merge = "if the later runs were made with -since, -start or -end, read all \
                     of them with --merge-runs";
                 return vec![way_out.clone(), merge.to_owned()];

@@ -21,11 +21,10 @@ use std::{
     time::SystemTime,
 };
 
-pub use self::listing::UnknownShards;
 use self::listing::{INTERNAL_DATABASE, LiveShard, SourceListing, UnknownShard};
+pub use self::listing::UnknownShards;
 use crate::{
-    Error, Meta, PolicyName, Remark, ShardSet, Unread, archive::has_replacing_run, running,
-    set::SourceShard, store::ListedFile,
+    Error, Meta, PolicyName, Remark, ShardSet, Unread, running, set::SourceShard, store::ListedFile,
 };
 
 /// The three directories of an InfluxDB, which can be configured apart.
@@ -116,7 +115,7 @@ pub struct Source {
     /// The unknown shards that are not examined yet.
     unexamined: Vec<UnknownShard>,
     unread: Vec<Unread>,
-    way_to_one_run: Option<String>,
+    way_to_one_run: String,
 }
 
 impl Source {
@@ -203,19 +202,25 @@ impl Source {
         Ok(source)
     }
 
-    /// Checks that the runs of a backup add to each other, in the databases that `is_wanted`
-    /// accepts. This must follow [`Self::examine_unknown`].
+    /// Checks that no shard is read from several runs of a backup, in the databases that
+    /// `is_wanted` accepts. This must follow [`Self::examine_unknown`].
+    ///
+    /// A backup does not record whether a run is full. A full run after a deletion can have the
+    /// same files as a partial one, so only the user knows whether the earlier points still count.
     ///
     /// # Errors
     ///
-    /// [`Error::ReplacingRuns`] if a later run takes the place of an earlier one.
+    /// [`Error::SeveralRuns`] if a later run follows one that has files of the same shard.
     pub fn check_runs(&self, is_wanted: &dyn Fn(&str) -> bool) -> Result<(), Error> {
-        let Some(way_out) = &self.way_to_one_run else { return Ok(()) };
+        let has_earlier_files = |shard: &SourceShard| {
+            let mut earlier = shard.files.archives.iter().rev().skip(1);
+            earlier.any(|archive| !archive.is_empty())
+        };
 
         let wanted = self.sets.iter().filter(|(database, _)| is_wanted(database));
         let sets = wanted.flat_map(|(_, policies)| policies.values().flatten());
-        if sets.flat_map(ShardSet::shards).any(|shard| has_replacing_run(&shard.files.archives)) {
-            return Err(Error::ReplacingRuns { way_out: way_out.clone() });
+        if sets.flat_map(ShardSet::shards).any(has_earlier_files) {
+            return Err(Error::SeveralRuns { way_out: self.way_to_one_run.clone() });
         }
         Ok(())
     }

@@ -87,11 +87,35 @@ def backups_of_ranges_are_joined(root: Path) -> None:
             time.sleep(1)
 
     for kind in ("legacy", "portable"):
-        check(root / "runs" / kind, f"ranges_{kind}", "complete")
+        check(root / "runs" / kind, f"ranges_{kind}", "complete", "--merge-runs")
         assert_has(f"ranges_{kind}", day(0) + day(1) + day(2))
 
     said = quorate("import", "influx", str(root / "runs"), code=1).stderr
     assert b"runs/legacy" in said and b"runs/portable" in said, said
+
+
+def a_full_run_after_a_deletion_revives_nothing(root: Path) -> None:
+    """The later run has no file of the first shard, so it looks like a run with `-since`."""
+    with influxd(root / "emptied", auth=False) as server:
+        server.run("CREATE DATABASE home")
+        server.write("home", day(0))
+        server.back_up(root / "full", "-portable")
+        server.run("DROP MEASUREMENT power", "home")
+
+        # The files of a portable run are named after its second.
+        time.sleep(1)
+        deadline = time.monotonic() + PATIENCE_S
+        while any(server.directory.glob("data/home/*/*/*.tsm")):
+            assert time.monotonic() < deadline, "no compaction has removed the deleted file"
+            time.sleep(0.1)
+
+        server.write("home", day(7))
+        server.back_up(root / "full", "-portable")
+
+    said = quorate("import", "influx", str(root / "full"), "--database", "home", "--as", "emptied", code=1).stderr.decode()
+    [newest] = re.findall(r"\S+\.manifest", said)
+    check(Path(newest), "emptied", "selection")
+    assert_has("emptied", day(7))
 
 
 def each_class_has_its_verdict(volume: Path) -> None:
@@ -217,3 +241,4 @@ def the_account_decides(root: Path) -> None:
     small_measurements_keep_the_rules_of_large_ones(volume)
     a_refused_value_concerns_only_its_own_measurement(root / "refused")
     backups_of_ranges_are_joined(root)
+    a_full_run_after_a_deletion_revives_nothing(root)

@@ -13,9 +13,7 @@ use std::{
 use super::{
     files::{self, DirectoryChild},
     legacy,
-    listing::{
-        INTERNAL_DATABASE, LiveShard, SourceListing, UnknownShard, UnknownShards, dropped_shards,
-    },
+    listing::{LiveShard, SourceListing, UnknownShard, UnknownShards, dropped_shards},
     strays,
 };
 use crate::{Error, Meta, PolicyName, Reason, Unread, archive::ShardArchive, set::ShardFiles};
@@ -105,7 +103,6 @@ impl BackupRuns {
 
         self.add_unfinished(&claims);
 
-        let mut has_several_runs = false;
         let mut with_single_shards = BTreeSet::new();
         let mut with_absent_shards = BTreeSet::new();
         for shard in LiveShard::all(&self.listing.meta) {
@@ -114,7 +111,6 @@ impl BackupRuns {
                 continue;
             };
 
-            has_several_runs |= own.len() > 1 && !shard.is_internal();
             self.add_live(&shard, &own)?;
             if own.iter().any(|claim| claim.is_single) {
                 with_single_shards.insert(shard.owner.database);
@@ -124,7 +120,7 @@ impl BackupRuns {
         let mut dropped = mem::take(&mut self.ever_live);
         dropped.extend(dropped_shards(&self.listing.meta));
         for (id, own) in claims {
-            has_several_runs |= self.add_other(id, &own, dropped.get(&id))?;
+            self.add_other(id, &own, dropped.get(&id))?;
         }
 
         let report = &mut self.listing.report;
@@ -133,14 +129,8 @@ impl BackupRuns {
                 "this backup has the policies of database {database:?}, but only some of its shards"
             ));
         }
-        if has_several_runs {
-            report.warn(format_args!(
-                "{} has several runs of a backup, and all are read, so points that were deleted between them may return; {way_out}",
-                directory.display()
-            ));
-            self.listing.way_to_one_run = Some(way_out.to_owned());
-        }
 
+        way_out.clone_into(&mut self.listing.way_to_one_run);
         Ok(self.listing)
     }
 
@@ -201,13 +191,13 @@ impl BackupRuns {
     }
 
     /// Classifies the archives of a shard that is not live. `dropped_from` is the policy in which a
-    /// shard with this id was dropped. Returns whether several of them are read.
+    /// shard with this id was dropped.
     fn add_other(
         &mut self,
         id: u64,
         claims: &[ArchiveClaim],
         dropped_from: Option<&PolicyName>,
-    ) -> Result<bool, Error> {
+    ) -> Result<(), Error> {
         let is_recovered = self.unknown == UnknownShards::Recover;
         let mut by_owner = BTreeMap::<PolicyName, Vec<ShardArchive>>::new();
 
@@ -239,18 +229,15 @@ impl BackupRuns {
             }
         }
 
-        let mut has_several_runs = false;
         for (owner, archives) in by_owner {
             let Some(path) = archives.first().map(|archive| archive.file.path.clone()) else {
                 continue;
             };
-            has_several_runs |=
-                is_recovered && archives.len() > 1 && owner.database != INTERNAL_DATABASE;
 
             let files = ShardFiles { archives, ..ShardFiles::default() };
             self.listing.unknown.push(UnknownShard { id, path, owner, files, live_times: None });
         }
-        Ok(has_several_runs)
+        Ok(())
     }
 
     fn list_archive(&self, claim: &ArchiveClaim) -> Result<ShardArchive, Error> {

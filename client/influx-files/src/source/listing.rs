@@ -44,8 +44,8 @@ pub(super) struct SourceListing {
     pub(super) unknown: Vec<UnknownShard>,
     pub(super) unread: Vec<Unread>,
     pub(super) report: DamageReport,
-    /// How to read a single run, if a shard is read from several runs of a backup.
-    pub(super) way_to_one_run: Option<String>,
+    /// How to read a single run of a backup.
+    pub(super) way_to_one_run: String,
 }
 
 /// Files that may have values which the metadata does not account for.

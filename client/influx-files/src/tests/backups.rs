@@ -69,8 +69,7 @@ fn all_runs_of_a_portable_backup_are_read_unless_a_manifest_is_named() {
 
     assert_eq!(read(backup.path()).contents, one_key(integers([1, 2, 7, 8], 1)));
     let source = Source::open(backup.path()).unwrap();
-    assert_sentences(&remarks(&source), &["several runs"]);
-    assert!(source.remarks()[0].is_warning());
+    assert!(matches!(source.check_runs(&|_| true), Err(Error::SeveralRuns { .. })));
     assert_sentences(&unread(&source), &["no finished run", "does not list its shard"]);
 
     let manifest = backup.path().join("20240101T000000Z.manifest");
@@ -105,15 +104,22 @@ fn read_runs(runs: &[Vec<u8>]) -> Reading {
 }
 
 #[test]
-fn a_run_that_repeats_or_has_compacted_the_files_of_an_earlier_one_is_refused() {
-    let [full, since] = two_runs();
+fn a_run_that_follows_one_with_files_of_its_shard_is_refused() {
+    let [full, _] = two_runs();
     let compacted = tar(&[("000000001-000000002.tsm", values(1..5))]);
-    let other_range = tar(&[(FIRST_TSM, values(5..90))]);
+
+    // These are also what a full run has after all earlier points were deleted.
+    let empty = tar(&[]);
+    let next_file = tar(&[(SECOND_TSM, values(7..9))]);
+    let first_file_again = tar(&[(FIRST_TSM, values(5..90))]);
     for (runs, is_refused) in [
         (vec![&full, &full], true),
-        (vec![&full, &since, &compacted], true),
-        (vec![&compacted, &since, &tar(&[])], false),
-        (vec![&full, &other_range], false),
+        (vec![&full, &compacted], true),
+        (vec![&full, &empty], true),
+        (vec![&full, &next_file], true),
+        (vec![&full, &first_file_again], true),
+        (vec![&full], false),
+        (vec![&empty, &full], false),
     ] {
         let backup = TempDir::new().unwrap();
         for (number, archive) in runs.iter().enumerate() {
@@ -199,10 +205,9 @@ fn the_runs_of_a_legacy_backup_are_ordered_by_their_numbers() {
     put(&backup.path().join("db.autogen.00001.101.pending"), b"unfinished");
 
     assert_eq!(read(backup.path()).contents, one_key(integers([1, 2, 7, 8], 1)));
-    assert_sentences(
-        &remarks(&Source::open(backup.path()).unwrap()),
-        &["several runs", "has not finished"],
-    );
+    let source = Source::open(backup.path()).unwrap();
+    assert_sentences(&remarks(&source), &["has not finished"]);
+    assert!(matches!(source.check_runs(&|_| true), Err(Error::SeveralRuns { .. })));
 }
 
 #[test]

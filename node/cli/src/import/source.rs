@@ -34,8 +34,8 @@ pub(super) struct SourceArgs {
     /// directory engine of InfluxDB 2; dropped data can return
     #[arg(long)]
     pub(super) recover_shards: bool,
-    /// Read all runs of a backup, even if a later one replaces an earlier one; points that were
-    /// deleted between them can return
+    /// Read all runs of a backup together, as those with -since, -start or -end need; points that
+    /// were deleted between them can return
     #[arg(long)]
     merge_runs: bool,
     /// The user of InfluxDB; INFLUX_PASSWORD has the password, or INFLUX_PASSWORD_FILE names its
