@@ -9,7 +9,6 @@ use std::sync::{Arc, atomic::AtomicBool};
 use quorate_influx_files::{Block, Column, Error as FileError, Keys, OpenSet, SeriesName, Values};
 use quorate_protocol::{point::key::series_key, schema::FieldType};
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{files::check_stop, ids, names::fix_tag};
 
@@ -135,7 +134,7 @@ pub(crate) fn count_column(
             first,
             last,
             census: id.wrapping_mul(values),
-            fingerprint: fingerprint(block, id),
+            fingerprint: block.fingerprint(id),
         };
         count.merge_into(&mut counts);
     }
@@ -150,21 +149,4 @@ const fn kind_of(values: &Values) -> FieldType {
         Values::Boolean(_) => FieldType::Boolean,
         Values::String(_) => FieldType::String,
     }
-}
-
-/// Sums a hash of each value with its time. A sum does not depend on the bounds of the blocks.
-fn fingerprint(block: &Block, column: u64) -> u64 {
-    let mut sum = 0_u64;
-    for (index, time) in block.times.iter().enumerate() {
-        let bits = match &block.values {
-            Values::Float(numbers) => numbers[index].to_bits(),
-            Values::Integer(numbers) => numbers[index].cast_unsigned(),
-            Values::Unsigned(numbers) => numbers[index],
-            Values::Boolean(truths) => u64::from(truths[index]),
-            Values::String(texts) => xxh3_64_with_seed(texts.get(index), 0),
-        };
-        let words = [time.to_le_bytes(), bits.to_le_bytes()];
-        sum = sum.wrapping_add(xxh3_64_with_seed(words.as_flattened(), column));
-    }
-    sum
 }

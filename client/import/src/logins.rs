@@ -3,7 +3,10 @@
 //! Invariant: a password is known here only by the salt of its hash. InfluxDB draws a new salt for
 //! each password, so the salt identifies the password and reveals nothing about it.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use quorate_influx_files::{Meta, User as InfluxUser};
 use quorate_protocol::{
@@ -27,7 +30,7 @@ pub struct Logins {
     pub(crate) is_whole: bool,
 }
 
-#[derive(Clone, Debug, Deserialize, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 struct ComparableLogin {
     is_admin: bool,
     grants: BTreeMap<String, Access>,
@@ -126,14 +129,33 @@ impl Logins {
         lines
     }
 
-    /// A line for each of InfluxDB's users whom the cluster lacks.
+    /// The names of all users.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        self.users.keys()
+    }
+
+    /// The users whom InfluxDB has created, dropped, or given another password or other rights.
+    /// Its admins come first, because a cluster must not be left without one.
     #[must_use]
-    pub fn missing(&self, definitions: &[Arc<Definition>]) -> Vec<String> {
-        let mut missing = self.users.clone();
-        for user in definitions.iter().filter_map(|definition| definition.as_user()) {
-            missing.remove(&user.rights.name);
+    pub fn changed_since(&self, earlier: &Self) -> Vec<String> {
+        let names: BTreeSet<_> = self.names().chain(earlier.names()).collect();
+        let changed =
+            names.into_iter().filter(|name| self.users.get(*name) != earlier.users.get(*name));
+
+        let is_admin = |name: &String| self.users.get(name).is_some_and(|login| login.is_admin);
+        let (mut admins, others): (Vec<_>, Vec<_>) = changed.cloned().partition(is_admin);
+        admins.extend(others);
+        admins
+    }
+
+    /// Makes these users as they are in `later`, which may have dropped them.
+    pub fn take_from(&mut self, later: &Self, names: &[String]) {
+        for name in names {
+            match later.users.get(name) {
+                Some(login) => self.users.insert(name.clone(), login.clone()),
+                None => self.users.remove(name),
+            };
         }
-        missing.keys().map(|name| format!("{name:?} exists only in InfluxDB")).collect()
     }
 
     fn rights_differ(

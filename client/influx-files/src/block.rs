@@ -3,6 +3,8 @@
 
 use std::ops::Range;
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 /// The type of a value, with the number that a TSM file gives it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TsmValueType {
@@ -138,6 +140,24 @@ impl Values {
 }
 
 impl Block {
+    /// Sums a hash of each value with its time. A sum does not depend on the bounds of the blocks.
+    #[must_use]
+    pub fn fingerprint(&self, seed: u64) -> u64 {
+        let mut sum = 0_u64;
+        for (index, time) in self.times.iter().enumerate() {
+            let bits = match &self.values {
+                Values::Float(numbers) => numbers[index].to_bits(),
+                Values::Integer(numbers) => numbers[index].cast_unsigned(),
+                Values::Unsigned(numbers) => numbers[index],
+                Values::Boolean(truths) => u64::from(truths[index]),
+                Values::String(texts) => xxh3_64_with_seed(texts.get(index), 0),
+            };
+            let words = [time.to_le_bytes(), bits.to_le_bytes()];
+            sum = sum.wrapping_add(xxh3_64_with_seed(words.as_flattened(), seed));
+        }
+        sum
+    }
+
     /// Empties the block for values of a type. The buffers stay if the type does.
     pub(crate) fn reset(&mut self, value_type: TsmValueType) {
         self.times.clear();

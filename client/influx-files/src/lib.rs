@@ -47,6 +47,6 @@ pub use self::{
     report::{Damage, Remark},
     series::{SeriesName, split_unescaped},
     set::{OpenSet, ShardSet},
-    source::{Directories, Kind, Source, UnknownShards},
+    source::{Directories, Inventory, Kind, Source, UnknownShards},
     unread::{PolicyName, Reason, Unread},
 };

@@ -7,6 +7,7 @@
 mod backup;
 mod directory;
 mod files;
+mod inventory;
 pub(crate) mod legacy;
 mod listing;
 pub(crate) mod portable;
@@ -22,7 +23,7 @@ use std::{
 };
 
 use self::listing::{INTERNAL_DATABASE, LiveShard, SourceListing, UnknownShard};
-pub use self::listing::UnknownShards;
+pub use self::{inventory::Inventory, listing::UnknownShards};
 use crate::{
     Error, Meta, PolicyName, Remark, ShardSet, Unread, running, set::SourceShard, store::ListedFile,
 };

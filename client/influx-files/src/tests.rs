@@ -6,6 +6,7 @@ mod damage;
 mod directories;
 mod encodings;
 mod histories;
+mod inventories;
 mod real_files;
 mod writer;
 

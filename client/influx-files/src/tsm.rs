@@ -43,6 +43,12 @@ impl FileNumber {
     pub(crate) const fn is_compacted(self) -> bool {
         self.sequence > 1
     }
+
+    /// Whether a compaction has written the file from `input` and files before it. Its output has
+    /// the generation of its last input.
+    pub(crate) const fn is_compaction_up_to(self, input: Self) -> bool {
+        self.generation == input.generation && self.sequence > input.sequence
+    }
 }
 
 /// Verifies a block, and replaces `block` with its values, whose times are then strictly ascending.

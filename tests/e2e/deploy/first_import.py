@@ -1,6 +1,6 @@
 """Starts the image's command as a process beside the files of a real influxd. `tests/e2e/docker/swap.py` changes the image itself.
 
-Invariant: the commands that the container prints are run as they stand, without their `docker exec`.
+Invariant: the commands that the container prints are run as they stand, without their `docker exec` or `docker compose run`.
 """
 
 import json
@@ -39,10 +39,10 @@ def ask(host: Host, statement: str, login: str = "admin:old") -> list[list[objec
     return [row for series in result.get("series", []) for row in series.get("values", [])]
 
 
-def start_influxd(host: Host, port: int = 8086) -> subprocess.Popen[bytes]:
+def start_influxd(host: Host, port: int = 8086, **more: str) -> subprocess.Popen[bytes]:
     settings = {"META_DIR": "volume/meta", "DATA_DIR": "volume/data", "DATA_WAL_DIR": "volume/wal", "HTTP_BIND_ADDRESS": f":{port}"}
     settings |= {"HTTP_ENABLED": "true", "CONTINUOUS_QUERIES_ENABLED": "false", "RETENTION_ENABLED": "false"}
-    settings |= {"REPORTING_DISABLED": "true", "MONITOR_STORE_ENABLED": "false", "LOGGING_LEVEL": "error"}
+    settings |= {"REPORTING_DISABLED": "true", "MONITOR_STORE_ENABLED": "false", "LOGGING_LEVEL": "error"} | more
     process = host.start(["influxd", "run", "-config", "/dev/null"], **{f"INFLUXDB_{name}": value for name, value in settings.items()})
     wait_until("InfluxDB", lambda: host.succeeds(f"curl -f localhost:{port}/ping"))
     return process
@@ -61,6 +61,24 @@ def paste(host: Host, message: str, words: str, flags: str = "") -> str:
     """Runs the last command of a message that has these words, and returns all that it prints."""
     line = [line for line in re.findall(r"'docker exec CONTAINER ([^']*)'", message) if words in line][-1]
     return host.run(f"{line} {flags} 2>&1")
+
+
+def refusal(host: Host, start: str = " ".join(START), **variables: str) -> str:
+    """The message of a container that exits because InfluxDB has run."""
+    done = host.attempt(f"timeout 60 {start}", **variables)
+    assert done.returncode == 1 and "InfluxDB has run" in done.stderr, done
+    return done.stderr
+
+
+def import_of(message: str) -> str:
+    """The arguments of the import that such a message prints."""
+    [arguments] = re.findall(r"'docker compose run [^']* SERVICE (container [^']*)'", message)
+    return arguments
+
+
+def skip_of(message: str) -> dict[str, str]:
+    """The variable with which the container goes on without that import."""
+    return dict(re.findall(r"(QUORATE_SKIP_INFLUXDB_CHANGE)=(\w+)", message))
 
 
 class FirstImport(unittest.TestCase):
@@ -132,42 +150,91 @@ class FirstImport(unittest.TestCase):
         write(host, [f"power w=100 {NOW - 2 * HOUR + 1}", f"hourly sum=100 {NOW - 2 * HOUR}", f"power w=7 {NOW - HOUR}"])
         stop(influxd)
 
+        host.run("quorate " + import_of(refusal(host, **OPEN)), **OPEN)
         self.serve(**OPEN)
         results = [[NOW - hours * HOUR, value] for hours, value in [(4, 1), (3, 2), (2, 110), (1, 7)]]
+        self.assertEqual(ask(host, "SELECT sum FROM hourly"), results)
         for flags in [f"--from {NOW - 2 * HOUR + 1}000000000", "", "--again"]:
             host.run(f"quorate import influx volume --mixed-types float {flags}")
             self.assertEqual(ask(host, "SELECT sum FROM hourly"), results, flags)
 
-    def test_users_whose_logins_have_changed_in_influxdb_are_named_and_can_be_replaced(self) -> None:
+    def test_logins_that_have_changed_in_influxdb_stop_the_start_until_they_are_replaced(self) -> None:
         host = self.host
         influxd = start_influxd(host)
-        ask(host, "CREATE USER gone WITH PASSWORD 'old'")
-        ask(host, "CREATE USER same WITH PASSWORD 'old'")
+        for name in ["gone", "same", "out"]:
+            ask(host, f"CREATE USER {name} WITH PASSWORD 'old'")
         stop(influxd)
         process = self.serve()
-        ask(host, "CREATE USER own WITH PASSWORD 'old'")
-        ask(host, "SET PASSWORD FOR gone = 'changed'")
+        for statement in ["CREATE USER own WITH PASSWORD 'old'", "SET PASSWORD FOR gone = 'changed'", "DROP USER out"]:
+            ask(host, statement)
         stop(process)
 
         influxd = start_influxd(host)
         for statement in ["SET PASSWORD FOR admin = 'new'", "GRANT READ ON home TO sender", "DROP USER gone"]:
             ask(host, statement)
+        ask(host, "CREATE USER added WITH PASSWORD 'new' WITH ALL PRIVILEGES")
         stop(influxd)
 
-        self.serve()
-        notice = notices(host)["influxdb_newer"]
-        for message in [notice, paste(host, notice, "import influx")]:
-            self.assertRegex(message, '(?s)"admin" has another password.*"gone" was imported.*"sender" has other grants')
-            self.assertNotRegex(message, '"(own|same)" (has|was)')
+        def replaced(arguments: str) -> list[str]:
+            return re.findall(r"--replace-user (\w+)", arguments)
 
-        command = "quorate import influx volume --mixed-types float --replace-user admin --replace-user"
-        host.refuses(f"{command} own", "InfluxDB has no such user")
-        self.assertEqual(ask(host, "SHOW GRANTS FOR sender"), [["home", "WRITE"]])
-        flags = "--replace-user admin --replace-user sender --replace-user gone"
-        self.assertNotIn("keep the logins", paste(host, notice, "import influx", flags))
-        wait_until("the end of the old password", lambda: not host.succeeds("curl -f -u admin:old 'localhost:8086/query?q=SHOW+USERS'"))
+        arguments = import_of(refusal(host))
+        self.assertEqual(replaced(arguments), ["added", "admin", "gone", "sender"])
+        host.refuses(f"quorate {arguments} --replace-user own", "InfluxDB has no such user")
+
+        # A user who is left out stops the next start.
+        said = host.run(f"quorate {arguments.replace('--replace-user sender', '')} 2>&1")
+        self.assertIn('"sender" has other grants', said)
+        self.assertNotRegex(said, '"(own|same)" (has|was)')
+        arguments = import_of(refusal(host))
+        self.assertEqual(replaced(arguments), ["sender"])
+        host.run(f"quorate {arguments}")
+
+        self.serve()
+        for login in ["admin:old", "out:old"]:
+            host.refuses(f"curl -fsS -u {login} 'localhost:8086/query?q=SHOW+DATABASES'", "401")
         self.assertEqual(ask(host, "SHOW GRANTS FOR sender", "admin:new"), [["home", "READ"]])
-        self.assertCountEqual([name for name, _ in ask(host, "SHOW USERS", "admin:new")], ["admin", "sender", "own", "same"])
+        users = [name for name, _ in ask(host, "SHOW USERS", "added:new")]
+        self.assertCountEqual(users, ["added", "admin", "sender", "own", "same", "out"])
+
+    def test_only_new_points_stop_a_start_and_a_skip_accepts_one_change(self) -> None:
+        host = self.host
+        host.env |= OPEN
+
+        def add(line: str) -> None:
+            influxd = start_influxd(host)
+            write(host, [line])
+            stop(influxd)
+
+        add(f"power w=3 {NOW - 3 * HOUR + 1}")
+        stop(self.serve())
+
+        # InfluxDB writes only its own statistics, and moves its WAL into a TSM file.
+        influxd = start_influxd(host, MONITOR_STORE_ENABLED="true", MONITOR_STORE_INTERVAL="100ms")
+        wait_until("the statistics", lambda: any(file.stat().st_size for file in self.volume.glob("wal/_internal/*/*/*.wal")))
+        host.run("influxd backup -portable flushed")
+        stop(influxd)
+        host.run("cp -r volume/data volume/wal volume/meta .; rm -r volume/data volume/wal volume/meta; cp -r data wal meta volume")
+        stop(self.serve())
+
+        add(f"power w=4 {NOW - 3 * HOUR + 2}")
+        skip = skip_of(refusal(host))
+        stop(self.serve(**skip))
+
+        def forget_inventory() -> None:
+            """Leaves the ledger as 0.1.11 has written it."""
+            file = self.volume / "quorate/first-start-import.json"
+            ledger = json.loads(file.read_text())
+            del ledger["shards"]
+            file.write_text(json.dumps(ledger))
+
+        forget_inventory()
+        stop(self.serve())
+        forget_inventory()
+        add("late v=1 5")
+        host.run("quorate " + import_of(refusal(host, **skip)))
+        self.serve()
+        self.assertEqual(ask(host, "SELECT v FROM late"), [[5, 1]])
 
     def test_a_replaced_user_keeps_its_other_grants_but_no_admin_rights_that_influxdb_denies(self) -> None:
         host = self.host
@@ -180,7 +247,7 @@ class FirstImport(unittest.TestCase):
         for statement in ["REVOKE ALL PRIVILEGES FROM former", "SET PASSWORD FOR sender = ''", "GRANT READ ON home TO sender"]:
             ask(host, statement)
         stop(influxd)
-        self.serve()
+        self.serve(**skip_of(refusal(host)))
         ask(host, "CREATE DATABASE own")
         ask(host, "GRANT WRITE ON own TO sender")
 
@@ -324,27 +391,35 @@ class FirstImport(unittest.TestCase):
         self.assertIn(REMOVABLE, host.log())
 
     @unittest.skipUnless(HAS_USERS, "only root can act as other users")
-    def test_a_start_without_root_compares_meta_db_and_says_that_it_reads_no_shard(self) -> None:
+    def test_a_start_without_root_asks_for_it_if_meta_db_has_changed(self) -> None:
         host = self.host
         host.env |= OPEN | {"QUORATE_UID": "1500"}
         mount_program(self, host)
 
-        def is_told(user: int) -> bool:
+        def count_as(user: int, **variables: str) -> object:
             (host.home / "log").write_text("")
-            process = host.start(as_user(user).split())
+            process = host.start(as_user(user).split(), **variables)
             wait_healthy(host, process)
-            found = "influxdb_newer" in notices(host)
+            [[_, count]] = ask(host, "SELECT count(w) FROM power")
             stop(process)
-            self.assertEqual("shards were not checked" in host.log(), user != 0)
-            return found
+            return count
 
-        self.assertEqual([is_told(0), is_told(1500)], [False, False])
-        influxd = start_influxd(host)
-        write(host, [f"power w=1 {NOW - 2000 * HOUR}"])
-        stop(influxd)
-        self.assertTrue(is_told(1500))
-        host.run("rm volume/quorate/notice-influxdb_newer")
-        self.assertEqual([is_told(1500), is_told(0)], [False, False])
+        def refusal_after_point(hours: int) -> str:
+            influxd = start_influxd(host)
+            write(host, [f"power w=1 {NOW - hours * HOUR}"])
+            stop(influxd)
+            message = refusal(host, as_user(1500))
+            self.assertRegex(message, "(?s)user: root.*run [^']*--user 0")
+            return message
+
+        self.assertEqual([count_as(0), count_as(1500)], [2, 2])
+        self.assertIn("shards were not checked", host.log())
+
+        host.run("./program " + import_of(refusal_after_point(2000)))
+        self.assertEqual(count_as(1500), 3)
+
+        skip = skip_of(refusal_after_point(3000))
+        self.assertEqual([count_as(1500, **skip), count_as(0)], [3, 3])
 
     def test_a_pod_and_a_joining_node_import_nothing(self) -> None:
         self.host.refuses("quorate container --join no/invitation", "quorate import influx", **OPEN)

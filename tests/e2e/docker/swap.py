@@ -18,6 +18,7 @@ READY = command("/ready", CHANGING)
 REPORT = command("first-start-import.txt", CHANGING)
 EXPORT = command("quorate export", CHANGING)
 WRITE_BACK = command("^split ", CHANGING)
+IMPORT_NEWER = command("--import-newer", CHANGING)
 IMPORT_RUNNING = command("quorate import influx http")
 WAIT = command("^quorate status --wait replicated")
 REMOVABLE = "can be removed"
@@ -65,17 +66,15 @@ def swap(machine: Machine, is_bound: bool = False, has_logins: bool = False, is_
     stack.send_some()
     stack.compose("stop sender")
 
-    # Forth again. The notice outlasts the line for root.
+    # Forth again. The container exits until the points of the meantime are imported.
     stack.start_quorate(lines)
+    message = stack.refusal()[0]
+    [printed_import] = re.findall(r"'(docker compose run [^']*)'", message.replace("SERVICE", "influxdb"))
+    assert IMPORT_NEWER.startswith(printed_import), message
+    machine.run(printed_import)
+    stack.start_quorate(lines[1:] if is_root else lines)
     machine.wait_serving()
-    assert stack.lost() and "influxdb_newer" in stack.notices()
-    if is_root:
-        stack.start_quorate(lines[1:])
-        machine.wait_serving()
-    notice = stack.notices()["influxdb_newer"]
-    assert "can return" in notice and ("-u 0" in notice) == is_root, notice
-    stack.paste(notice, "--from")
-    wait_until("the end of the notice", lambda: not stack.notices())
+    assert not stack.notices()
     assert not stack.lost()
     stack.expect(answers)
     stack.check_owners()

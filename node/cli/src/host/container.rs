@@ -98,6 +98,10 @@ passwords. It then runs no script, and creates only the users that are missing.
                                            import
   QUORATE_FIRST_START_IMPORT_SPACE=500MiB  the free space to ask for, instead of
                                            the estimate
+If InfluxDB has got points or changed logins since, a start exits, and prints the command that
+imports them.
+  QUORATE_SKIP_INFLUXDB_CHANGE=ID          go on without the one change that
+                                           the message names
 
 By default, the gateway serves plain HTTP on port 8086. Variables such as QUORATE__MEMORY change settings,
 and win over InfluxDB's.
@@ -143,6 +147,13 @@ pub(crate) struct ContainerArgs {
     /// imports
     #[arg(long)]
     health_check: bool,
+    /// Serve nothing, but import the points that InfluxDB has got since the first start, and exit
+    #[arg(long, conflicts_with = "health_check")]
+    import_newer: bool,
+    /// Also give this user InfluxDB's password and grants, or drop it if InfluxDB has; may be
+    /// repeated
+    #[arg(long, value_name = "NAME", requires = "import_newer")]
+    replace_user: Vec<String>,
     /// Flags of InfluxDB's server that were left out
     #[arg(long, hide = true, value_name = "FLAG")]
     ignored: Vec<String>,
@@ -187,6 +198,15 @@ pub(crate) async fn run(args: ContainerArgs, env: Env) -> Result<(), Fail> {
         }
         let mut variables = ContainerVariables::read(&args, &host)?;
         let mut import = FirstImport::new(&host, &variables)?;
+        if args.import_newer {
+            return tokio::select! {
+                () = stop.requested() => {
+                    Err(Fail::failed("interrupted").help("the same command continues the import"))
+                }
+                ended = Box::pin(import_newer(&args, &host, &variables, import, &env)) => ended,
+            };
+        }
+
         let record = tokio::select! {
             () = stop.requested() => return Ok(()),
             record = prepare(&args, &host, &mut variables, &mut import, &env) => record?,
@@ -207,6 +227,31 @@ pub(crate) async fn run(args: ContainerArgs, env: Env) -> Result<(), Fail> {
             .args(record.start_flags());
     }
     Err(Fail::failed(format!("cannot start the node: {}", next.exec())))
+}
+
+/// Imports what InfluxDB has changed since the first start. The node has the settings of its last
+/// start, because this command line replaces the service's own.
+async fn import_newer(
+    args: &ContainerArgs,
+    host: &HostDirectory,
+    variables: &ContainerVariables,
+    mut import: FirstImport,
+    env: &Env,
+) -> Result<(), Fail> {
+    volume::check(host)?;
+    let Some(record) = host.record()?.filter(|_| host.has_run()) else {
+        return Err(Fail::failed(format!("no node has run in {}", host.dir.display()))
+            .help("give this container the volumes and variables of the service"));
+    };
+    let (_lock, _) = host.lock()?;
+
+    let NodeFileSettings { node, hosted, memory } = load_for_start(host, variables)?;
+    crate::files::raise();
+    memory.install(Some(&node), Some(&hosted.gateway_settings));
+
+    let ended = import.import_meantime(&args.replace_user, &record, node, env).await;
+    import.close();
+    ended
 }
 
 async fn prepare(
@@ -331,6 +376,18 @@ fn load(file: Option<&Path>, machine: Option<Machine>) -> Result<NodeFileSetting
     settings::open(file, |text| settings::read(text, MemoryAllowance::new(None, machine), true))
 }
 
+/// The settings of a node that runs in this process.
+fn load_for_start(
+    host: &HostDirectory,
+    variables: &ContainerVariables,
+) -> Result<NodeFileSettings, Fail> {
+    let mut settings = load(Some(&host.config()), Machine::read())?;
+    if let Some(seconds) = variables.service.paused.retention_grace_s {
+        settings.node.retention_grace_s = seconds;
+    }
+    Ok(settings)
+}
+
 /// Takes the configured founder through its first start, unless that is over. `certify` gives the
 /// node its certificate.
 async fn start_first(
@@ -342,12 +399,7 @@ async fn start_first(
     certify: impl FnOnce() -> Result<(), Fail>,
     env: &Env,
 ) -> Result<HostRecord, Fail> {
-    let NodeFileSettings { mut node, hosted, memory } =
-        load(Some(&host.config()), Machine::read())?;
-    if let Some(seconds) = variables.service.paused.retention_grace_s {
-        node.retention_grace_s = seconds;
-    }
-
+    let NodeFileSettings { node, hosted, memory } = load_for_start(host, variables)?;
     let is_open = hosted.gateway_settings.open;
     if record.is_finished && (is_open || record.is_closed) {
         variables.note_that_they_are_unused("the first start is over");

@@ -4,7 +4,8 @@
 //! `files` finds InfluxDB's directories, and `check` says what the service lacks. `reader` is the
 //! process that reads the files, and `link` talks to it. `ledger` records how far the import has
 //! come, `attempt` discards a pending one whose files have changed, `progress` and `report` tell
-//! the user, and `notices` lets the node show what is left to do.
+//! the user, and `notices` lets the node show what is left to do. `meantime` finds and imports what
+//! InfluxDB has changed afterwards.
 //!
 //! Invariants: the import begins only on a volume where no node has run, and is recorded as pending
 //! before the node first starts. While it is pending, no gateway starts. Once it has ended, nothing
@@ -15,13 +16,13 @@ mod check;
 mod files;
 mod ledger;
 mod link;
+mod meantime;
 pub(crate) mod notices;
 mod progress;
 mod reader;
 mod report;
 
 use std::{
-    fs,
     net::SocketAddr,
     path::Path,
     sync::{Arc, Mutex},
@@ -29,7 +30,7 @@ use std::{
 };
 
 use quorate_client::{Client, Env};
-use quorate_import::Logins;
+use quorate_influx_files::Inventory;
 use quorate_memory::MutexExt;
 use quorate_node::NodeConfig;
 use tokio::time::sleep;
@@ -37,9 +38,8 @@ use tokio::time::sleep;
 pub(in crate::host) use self::ledger::{REPORT, mark_reset};
 pub(super) use self::{files::InfluxDirectories, link::InfluxReaderHandle, reader::serve};
 use self::{
-    files::SuggestedImportRange,
     ledger::{FirstImportLedger, FirstImportStage},
-    link::{FirstImportOutcome, InfluxFileListing, InfluxFilesSurvey},
+    link::{FirstImportOutcome, InfluxFilesSurvey},
     notices::ContainerNoticeKind,
 };
 use super::{
@@ -48,7 +48,6 @@ use super::{
     earlier_cluster,
     service::ServicePlan,
     variables::ContainerVariables,
-    volume,
 };
 use crate::{
     fail::Fail,
@@ -172,13 +171,10 @@ impl FirstImport {
                 Ok(())
             }
             Some(FirstImportStage::Pending) => self.check(args, variables).await,
-            Some(FirstImportStage::Finished) => {
-                if let Err(Fail::Failed(why)) = self.look_for_newer_points(env).await {
-                    tell(&format!("warning: cannot check whether InfluxDB has run again: {why}"));
-                }
-                Ok(())
+            Some(FirstImportStage::Finished) if self.host.has_run() => {
+                self.check_meantime(args, env).await
             }
-            Some(FirstImportStage::Abandoned) => Ok(()),
+            Some(FirstImportStage::Finished | FirstImportStage::Abandoned) => Ok(()),
             Some(FirstImportStage::Reset) => {
                 self.warn_not_imported("'quorate reset' has emptied this node")
             }
@@ -209,7 +205,7 @@ impl FirstImport {
                 &[
                     &format!(
                         "to copy their points and users, stop InfluxDB and run '{}'",
-                        self.directories.command(SuggestedImportRange::Everything)
+                        self.directories.command()
                     ),
                     "with --passwords, the users keep their passwords",
                     "if InfluxDB must keep running, give that command its URL instead of the path",
@@ -242,54 +238,6 @@ impl FirstImport {
         check::everything(args, &self.host, &self.directories, variables, &survey)?;
         self.task = FirstImportAction::Import;
         Ok(())
-    }
-
-    /// Raises a notice if InfluxDB has written since the import, or since the last such notice.
-    async fn look_for_newer_points(&mut self, env: &Env) -> Result<(), Fail> {
-        if !self.directories.exist() {
-            return Ok(());
-        }
-        let files = listing_or_note(self.reader.survey().await?);
-        let Some(ledger) = &mut self.ledger else { return Ok(()) };
-
-        // Every user may read `meta.db`, which changes with each new shard.
-        let (meta_digest, logins) = match (&files, self.directories.paths.read_meta()) {
-            (Some(files), _) => (files.meta_digest, files.logins.clone()),
-            (None, Ok(meta)) => (self.directories.meta_digest(), Logins::of_files(&meta)),
-            (None, Err(_)) => return Ok(()),
-        };
-        let earlier_digest = ledger.meta_digest.replace(meta_digest);
-        ledger.logins = Some(logins);
-
-        // A removed file changes only the digest, and a copy of the volume only the times. A new
-        // password changes only the content of `meta.db`.
-        let has_new_files = files.as_ref().is_some_and(|files| {
-            files.digest != ledger.digest && files.modified_s > ledger.modified_s
-        });
-        let has_new_meta = earlier_digest.is_some_and(|digest| digest != meta_digest);
-        if !has_new_files && !has_new_meta {
-            // 0.1.9 has recorded neither that digest nor the logins.
-            return if earlier_digest.is_none() { ledger.save(&self.host) } else { Ok(()) };
-        }
-
-        if !notices::is_raised(&self.host, ContainerNoticeKind::Newer) {
-            ledger.newer_from_s = ledger.earliest_new_point_s();
-        }
-        let command = self.directories.command(SuggestedImportRange::From(ledger.newer_from_s));
-        let text = format!(
-            "InfluxDB has written to {} since the import, and Quorate lacks those points. The \
-             command below copies them. Without --from, it also finds points with earlier times. \
-             Points and users that were deleted in Quorate can return with it. Run '{command}'",
-            self.directories
-        );
-        notices::raise(&self.host, ContainerNoticeKind::Newer, &text)?;
-
-        match files {
-            Some(files) => ledger.record_files(&files, env),
-            // The notice covers all writes so far, so a start as root must not report them again.
-            None => ledger.modified_s = env.unix_time().as_secs(),
-        }
-        ledger.save(&self.host)
     }
 
     /// Whether this start copies the files.
@@ -340,7 +288,7 @@ impl FirstImport {
             FirstImportAction::Abandon => None,
             FirstImportAction::Import => {
                 let show = |text| *self.progress.locked() = text;
-                Some(self.reader.import(node, show).await?)
+                Some(self.reader.import(node, None, show).await?)
             }
         };
 
@@ -348,15 +296,25 @@ impl FirstImport {
         let definitions = client.admin().definitions().await?;
         let users = definitions.users().map(|user| user.rights.name.clone()).collect();
         match outcome {
-            Some(outcome) => self.record_finished(&outcome, users, env),
+            Some(outcome) => {
+                let shards = self.inventory_of(&outcome).await;
+                self.record_finished(&outcome, users, shards, env)
+            }
             None => self.record_abandoned(users),
         }
+    }
+
+    /// The inventory of the imported files. If there is none, the next start takes it.
+    async fn inventory_of(&mut self, outcome: &FirstImportOutcome) -> Option<Inventory> {
+        let comparison = self.reader.compare().await.ok()?;
+        comparison.inventory.filter(|_| comparison.digest == outcome.files.digest)
     }
 
     fn record_finished(
         &mut self,
         outcome: &FirstImportOutcome,
         users: Vec<String>,
+        shards: Option<Inventory>,
         env: &Env,
     ) -> Result<(), Fail> {
         let report = self.host.dir.join(REPORT);
@@ -376,8 +334,11 @@ impl FirstImport {
             tell(&line);
         }
 
-        let mut ledger =
-            FirstImportLedger { users, ..FirstImportLedger::at(FirstImportStage::Finished) };
+        let mut ledger = FirstImportLedger {
+            users,
+            shards,
+            ..FirstImportLedger::at(FirstImportStage::Finished)
+        };
         ledger.record_files(&outcome.files, env);
         self.end(ledger)
     }
@@ -386,7 +347,7 @@ impl FirstImport {
         let text = format!(
             "the history is incomplete, because the first-start import of InfluxDB's files was ended before it had \
              finished. To copy the rest, run '{} --passwords'",
-            self.directories.command(SuggestedImportRange::Everything)
+            self.directories.command()
         );
         notices::raise(&self.host, ContainerNoticeKind::Incomplete, &text)?;
 
@@ -397,11 +358,7 @@ impl FirstImport {
         ledger.save(&self.host)?;
         self.ledger = Some(ledger);
         self.task = FirstImportAction::Nothing;
-
-        // Nothing reads these files again, so one that stays only takes space.
-        for file in ledger::state_files(&self.host) {
-            let _ = fs::remove_file(file);
-        }
+        ledger::remove_state_files(&self.host);
         Ok(())
     }
 
@@ -448,29 +405,6 @@ impl FirstImport {
     pub(super) fn close(self) {
         self.reader.close();
     }
-}
-
-/// Returns the listing of InfluxDB's files, or says why there is none.
-fn listing_or_note(survey: InfluxFilesSurvey) -> Option<InfluxFileListing> {
-    let mut advice = Vec::new();
-    let why = match survey {
-        InfluxFilesSurvey::Stopped(files) => return Some(files),
-        InfluxFilesSurvey::Running => "InfluxDB is running on them".to_owned(),
-        InfluxFilesSurvey::Unusable(why) => why,
-        InfluxFilesSurvey::Denied(path) => {
-            if !volume::has_had_root() {
-                advice
-                    .push("if you have gone back to InfluxDB since, start once with 'user: root'");
-            }
-            format!("this container may not read {path}")
-        }
-    };
-
-    tell_with_help(
-        &format!("note: InfluxDB's shards were not checked for newer points, because {why}"),
-        &advice,
-    );
-    None
 }
 
 /// Records that a node with this configuration file starts its gateway although an import is

@@ -80,15 +80,7 @@ pub(super) async fn run(
     let FirstStartInputs { variables, scripts, setup, import } = inputs;
     let data = config.data.clone();
     let least_free = config.journal.segment_bytes;
-
-    let credentials = Credentials::load(&host.certs(), env.unix_time()).map_err(Fail::failed)?;
-    let shared = env.clone().with_local_delivery();
-    let world = NodeEnv { env: shared.clone(), ..NodeEnv::system() };
-    let node = Node::start(config, credentials, world, StartMode::Bootstrap)
-        .await
-        .map_err(|error| crate::node::advised(&error, error.advice()))?;
-    let client = Client::builder().local_node(LocalNode::in_process(node.addr()));
-    let client = client.certificates(host.certs()).env(shared).connect_lazy()?;
+    let (node, client) = start_node(host, config, env).await?;
 
     let is_closed = async || {
         Ok::<_, Fail>(client.admin().tokens_if_changed(0, Duration::from_secs(30)).await?.any)
@@ -143,6 +135,23 @@ pub(super) async fn run(
     client.close().await;
     node.shutdown().await;
     ended
+}
+
+/// Starts the node in this process, without a gateway, and returns it with a client.
+pub(super) async fn start_node(
+    host: &HostDirectory,
+    config: NodeConfig,
+    env: &Env,
+) -> Result<(Node, Client), Fail> {
+    let credentials = Credentials::load(&host.certs(), env.unix_time()).map_err(Fail::failed)?;
+    let shared = env.clone().with_local_delivery();
+    let world = NodeEnv { env: shared.clone(), ..NodeEnv::system() };
+    let node = Node::start(config, credentials, world, StartMode::Bootstrap)
+        .await
+        .map_err(|error| crate::node::advised(&error, error.advice()))?;
+    let client = Client::builder().local_node(LocalNode::in_process(node.addr()));
+    let client = client.certificates(host.certs()).env(shared).connect_lazy()?;
+    Ok((node, client))
 }
 
 /// Creates the database and the policy of a listener, unless they exist. `autogen` stands for the

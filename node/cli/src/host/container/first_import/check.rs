@@ -178,7 +178,7 @@ impl StartupObstacles {
     }
 
     /// Adds what a start as root needs besides its user.
-    fn check_root(&mut self, args: &ContainerArgs) {
+    pub(super) fn check_root(&mut self, args: &ContainerArgs) {
         let user = geteuid();
         if self.needs_root && args.uid != Some(user.as_raw()) {
             self.variables.push(format!("QUORATE_UID={}", user.as_raw()));

@@ -26,7 +26,6 @@ use crate::{
         },
     },
     tell, tell_with_help,
-    time::format_time,
 };
 
 /// InfluxDB's variables for its directories `meta`, `data` and `wal`.
@@ -35,14 +34,6 @@ pub(super) const VARIABLES: [&str; 3] =
 
 /// Where the image of InfluxDB 2 has its volume.
 const VOLUME_OF_VERSION_2: &str = "/var/lib/influxdb2";
-
-/// The points that a suggested command copies.
-#[derive(Clone, Copy)]
-pub(super) enum SuggestedImportRange {
-    Everything,
-    /// The points from this time on, in seconds since the Unix epoch.
-    From(u64),
-}
 
 /// Where InfluxDB's files are, if there are any.
 #[derive(Clone)]
@@ -175,14 +166,14 @@ impl InfluxDirectories {
                 "warning: {} has files of an InfluxDB, but not its {}. Mount that file, and run '{}'. If the file is lost, add --recover-shards",
                 self.paths.wal.display(),
                 self.meta_file().display(),
-                self.command(SuggestedImportRange::Everything)
+                self.command()
             ));
         }
     }
 
     /// The command that imports the files as the first start does. Only the node's user can know
     /// whether it needs root.
-    pub(super) fn command(&self, scope: SuggestedImportRange) -> String {
+    pub(super) fn command(&self) -> String {
         let needs_root =
             Source::open_directories(&self.paths).is_err_and(|error| denied_path(&error).is_some());
         let user = if needs_root { "-u 0 " } else { "" };
@@ -197,10 +188,6 @@ impl InfluxDirectories {
             if path != default {
                 options.push(shell::option(flag, &path.to_string_lossy()));
             }
-        }
-        if let SuggestedImportRange::From(seconds) = scope {
-            let ns = i64::try_from(seconds.saturating_mul(1_000_000_000)).unwrap_or(i64::MAX);
-            options.push(shell::option("--from", &format_time(ns)));
         }
         options.push("--mixed-types float --fix-names".to_owned());
 

@@ -11,6 +11,7 @@ use std::{fs, io, path::PathBuf, time::UNIX_EPOCH};
 
 use quorate_client::Env;
 use quorate_import::Logins;
+use quorate_influx_files::Inventory;
 use serde::{Deserialize, Serialize};
 
 use super::{files::InfluxDirectories, link::InfluxFileListing};
@@ -21,9 +22,6 @@ use crate::{
 
 const LEDGER_FILE: &str = "first-start-import.json";
 pub(in crate::host) const REPORT: &str = "first-start-import.txt";
-/// How long before InfluxDB's last write a point may have been measured that a sender delivers at
-/// its next start.
-const SENDER_DELAY_S: u64 = 600;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -44,13 +42,13 @@ pub(super) struct FirstImportLedger {
     /// The users that the import has created.
     #[serde(default)]
     pub(super) users: Vec<String>,
-    /// The digest of InfluxDB's files at the import, or at the last notice of newer points.
+    /// The digest of InfluxDB's files when they were last imported or skipped.
     #[serde(default)]
     pub(super) digest: u64,
     /// When those files were last written, in seconds since the Unix epoch.
     #[serde(default)]
     pub(super) modified_s: u64,
-    /// The time from which the notice of newer points asks for them.
+    /// The time from which a notice of 0.1.11 or earlier asks for newer points.
     #[serde(default)]
     pub(super) newer_from_s: u64,
     /// The digest of the content of `meta.db` among those files. 0.1.9 has not recorded it.
@@ -59,6 +57,9 @@ pub(super) struct FirstImportLedger {
     /// The users that those files have.
     #[serde(default)]
     pub(super) logins: Option<Logins>,
+    /// The shards among those files. Without it, the digest and the time above must do.
+    #[serde(default)]
+    pub(super) shards: Option<Inventory>,
     /// Whether a gateway has served while the import was pending.
     #[serde(default)]
     pub(super) has_served: bool,
@@ -74,6 +75,7 @@ impl FirstImportLedger {
             newer_from_s: 0,
             meta_digest: None,
             logins: None,
+            shards: None,
             has_served: false,
         }
     }
@@ -111,11 +113,6 @@ impl FirstImportLedger {
         // A time in the future would hide all writes until then.
         self.modified_s = files.modified_s.min(env.unix_time().as_secs());
     }
-
-    /// The likely earliest time of a point that InfluxDB has got since [`Self::record_files`].
-    pub(super) const fn earliest_new_point_s(&self) -> u64 {
-        self.modified_s.saturating_sub(SENDER_DELAY_S)
-    }
 }
 
 /// Keeps a later container from importing InfluxDB's files, which would bring back deleted points
@@ -140,4 +137,12 @@ pub(super) fn state_files(host: &HostDirectory) -> Vec<PathBuf> {
     let entries = fs::read_dir(&host.dir).into_iter().flatten().flatten();
     let paths = entries.map(|entry| entry.path());
     paths.filter(|path| path.as_os_str().as_encoded_bytes().starts_with(prefix)).collect()
+}
+
+/// Removes the files of an import that has ended. Nothing reads them again, so one that stays only
+/// takes space.
+pub(super) fn remove_state_files(host: &HostDirectory) {
+    for file in state_files(host) {
+        let _ = fs::remove_file(file);
+    }
 }

@@ -21,6 +21,7 @@ use std::{
 };
 
 use quorate_import::Logins;
+use quorate_influx_files::Inventory;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
@@ -39,8 +40,30 @@ const READER_PID: &str = "QUORATE_READER_PID";
 pub(super) enum ReaderRequest {
     /// The answer is an [`InfluxFilesSurvey`].
     Survey,
+    /// Compare the shards with the ledger. The answer is a [`ShardComparison`], or an error's text.
+    Compare,
     /// Copy the files into the node at this address. The answers are [`ImportUpdate`]s.
-    Import(SocketAddr),
+    Import { node: SocketAddr, meantime: Option<MeantimeScope> },
+}
+
+/// What an import copies that follows the first one.
+#[derive(Deserialize, Serialize)]
+pub(super) struct MeantimeScope {
+    pub(super) from_ns: i64,
+    pub(super) replaced_users: Vec<String>,
+    /// The users that InfluxDB had before.
+    pub(super) imported_users: Vec<String>,
+}
+
+/// How InfluxDB's shards differ from those in the ledger.
+#[derive(Deserialize, Serialize)]
+pub(super) struct ShardComparison {
+    /// The digest of the files that were compared.
+    pub(super) digest: u64,
+    /// A time that no new point precedes, if there are new points.
+    pub(super) first_new_ns: Option<i64>,
+    /// The present shards, if there are new points or the ledger has no inventory.
+    pub(super) inventory: Option<Inventory>,
 }
 
 /// The state of InfluxDB's files.
@@ -218,14 +241,22 @@ impl InfluxReaderHandle {
         channel.receive().await.map_err(reader_failure)
     }
 
+    pub(super) async fn compare(&mut self) -> Result<ShardComparison, Fail> {
+        let mut channel = self.ask(&ReaderRequest::Compare).await.map_err(reader_failure)?;
+        let answer: Result<_, String> = channel.receive().await.map_err(reader_failure)?;
+        answer.map_err(Fail::Failed)
+    }
+
     /// Copies the files into the node at this address, and calls `show` with each new text of the
     /// progress.
     pub(super) async fn import(
         &mut self,
         node: SocketAddr,
+        meantime: Option<MeantimeScope>,
         show: impl Fn(String),
     ) -> Result<FirstImportOutcome, Fail> {
-        let mut channel = self.ask(&ReaderRequest::Import(node)).await.map_err(reader_failure)?;
+        let request = ReaderRequest::Import { node, meantime };
+        let mut channel = self.ask(&request).await.map_err(reader_failure)?;
         loop {
             match channel.receive().await.map_err(reader_failure)? {
                 ImportUpdate::Progress(text) => show(text),
@@ -242,6 +273,14 @@ impl InfluxReaderHandle {
         // Both calls fail only if the reader is gone already.
         let _ = socket.shutdown(Shutdown::Both);
         let _ = waitpid(Some(pid), WaitOptions::empty());
+    }
+}
+
+/// The text of a failure, for a message between the two processes or within another one.
+pub(super) fn text_of(fail: Fail) -> String {
+    match fail {
+        Fail::Failed(why) | Fail::Usage(why) => why,
+        Fail::Told | Fail::Closed => "see above".to_owned(),
     }
 }
 

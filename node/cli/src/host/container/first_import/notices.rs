@@ -5,7 +5,6 @@
 //! removing the file, and an import that has copied what was missing does that too.
 
 use std::{
-    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
     time::Duration,
@@ -32,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) enum ContainerNoticeKind {
     /// Quorate lacks some of the values that InfluxDB had at the first start.
     Incomplete,
-    /// InfluxDB has written since then.
+    /// 0.1.11 or earlier has found that InfluxDB has written since then, and has served anyway.
     Newer,
     /// The container does not follow InfluxDB's configuration. Each start decides that again.
     Configuration,
@@ -74,10 +73,6 @@ pub(in crate::host::container) fn set_for_configuration(
     }
 }
 
-pub(super) fn is_raised(host: &HostDirectory, kind: ContainerNoticeKind) -> bool {
-    kind.file(&host.dir).exists()
-}
-
 pub(super) fn end(host: &HostDirectory, kind: ContainerNoticeKind) -> Result<(), Fail> {
     let file = kind.file(&host.dir);
     match fs::remove_file(&file) {
@@ -90,28 +85,22 @@ pub(super) fn end(host: &HostDirectory, kind: ContainerNoticeKind) -> Result<(),
 /// Never returns.
 pub(crate) async fn show(node: &Node, config: Option<&Path>) {
     let Some(host) = HostDirectory::of_config(config) else { return std::future::pending().await };
-    let ledger = FirstImportLedger::load(&host).ok().flatten();
     let read =
         |kind: ContainerNoticeKind| Some((kind, fs::read_to_string(kind.file(&host.dir)).ok()?));
     let mut shown: Vec<_> = ContainerNoticeKind::ALL.into_iter().filter_map(read).collect();
 
-    // The logins may change while their notice lasts.
-    let mut reported = BTreeMap::new();
-    while !shown.is_empty() {
-        for (kind, text) in &shown {
-            let path = shell::operand(&kind.file(&host.dir).to_string_lossy());
-            let ending = format!("To end this notice, run 'docker exec CONTAINER rm {path}'");
-            let detail = match kind {
-                ContainerNoticeKind::Incomplete => format!("{text}. {ending}"),
-                ContainerNoticeKind::Newer => {
-                    format!("{text}. {}{ending}", other_logins(node, ledger.as_ref()))
-                }
-                ContainerNoticeKind::Configuration => text.clone(),
-            };
-            if reported.insert(kind.name(), detail.clone()).as_ref() != Some(&detail) {
-                node.report_host(Notice { kind: kind.name().to_owned(), detail, stops: false });
+    for (kind, text) in &shown {
+        let path = shell::operand(&kind.file(&host.dir).to_string_lossy());
+        let detail = match kind {
+            ContainerNoticeKind::Incomplete | ContainerNoticeKind::Newer => {
+                format!("{text}. To end this notice, run 'docker exec CONTAINER rm {path}'")
             }
-        }
+            ContainerNoticeKind::Configuration => text.clone(),
+        };
+        node.report_host(Notice { kind: kind.name().to_owned(), detail, stops: false });
+    }
+
+    while !shown.is_empty() {
         sleep(POLL_INTERVAL).await;
 
         let mut lasting = Vec::new();
@@ -126,26 +115,6 @@ pub(crate) async fn show(node: &Node, config: Option<&Path>) {
         shown = lasting;
     }
     std::future::pending().await
-}
-
-/// The sentences that name each user whose login differs from that in InfluxDB's files, if any
-/// does.
-fn other_logins(node: &Node, ledger: Option<&FirstImportLedger>) -> String {
-    let Some(FirstImportLedger { logins: Some(logins), users, .. }) = ledger else {
-        return String::new();
-    };
-    let map = node.map();
-    let mut lines = logins.differences(&map.definitions, &map.databases, users);
-    lines.extend(logins.missing(&map.definitions));
-    if lines.is_empty() {
-        return String::new();
-    }
-
-    format!(
-        "These logins differ: {}. Add --replace-user NAME to that command for each user who is to get InfluxDB's password \
-         and grants, or to be dropped as there. ",
-        lines.join("; ")
-    )
 }
 
 /// This host and its ledger, if the files with this digest are those of its first-start import.

@@ -23,10 +23,10 @@ use tokio::time::interval;
 use super::{
     attempt::ImportAttempt,
     files::{InfluxDirectories, VARIABLES, denied_path},
-    ledger,
+    ledger::{self, FirstImportLedger},
     link::{
         FirstImportOutcome, ImportUpdate, InfluxFileListing, InfluxFilesSurvey, InfluxReaderHandle,
-        InfluxUserKinds, JsonLineChannel, ReaderRequest,
+        InfluxUserKinds, JsonLineChannel, MeantimeScope, ReaderRequest, ShardComparison, text_of,
     },
     progress::FirstImportProgress,
     report,
@@ -79,8 +79,11 @@ pub(in crate::host::container) async fn serve(host: &HostDirectory, env: &Env) -
     while let Ok(request) = channel.receive().await {
         let answered = match request {
             ReaderRequest::Survey => channel.send(&survey(host, &directories).await).await,
-            ReaderRequest::Import(node) => {
-                report_on(&mut channel, host, &directories, node, env).await
+            ReaderRequest::Compare => {
+                channel.send(&compare(host, &directories).map_err(text_of)).await
+            }
+            ReaderRequest::Import { node, meantime } => {
+                report_on(&mut channel, host, &directories, node, meantime, env).await
             }
         };
         if answered.is_err() {
@@ -106,6 +109,28 @@ async fn survey(host: &HostDirectory, directories: &InfluxDirectories) -> Influx
         return InfluxFilesSurvey::Running;
     }
     InfluxFilesSurvey::Stopped(listing(&source, directories))
+}
+
+fn compare(host: &HostDirectory, directories: &InfluxDirectories) -> Result<ShardComparison, Fail> {
+    let source = Source::open_directories(&directories.paths).map_err(Fail::failed)?;
+    let ledger = FirstImportLedger::load(host)?;
+    let digest = source.digest();
+
+    let first_new_ns = match &ledger {
+        Some(FirstImportLedger { shards: Some(known), .. }) => {
+            source.first_time_since(known, &host.dir).map_err(Fail::failed)?
+        }
+        // A removed file changes only the digest, and a copy of the volume only the times.
+        Some(ledger) if ledger.digest != digest => {
+            source.first_time_modified_after(ledger.modified_s)
+        }
+        _ => None,
+    };
+
+    let is_known = first_new_ns.is_none() && ledger.is_some_and(|ledger| ledger.shards.is_some());
+    let inventory =
+        if is_known { None } else { Some(source.inventory(&host.dir).map_err(Fail::failed)?) };
+    Ok(ShardComparison { digest, first_new_ns, inventory })
 }
 
 fn refusal(error: &FileError) -> InfluxFilesSurvey {
@@ -164,10 +189,11 @@ async fn report_on(
     host: &HostDirectory,
     directories: &InfluxDirectories,
     node: SocketAddr,
+    meantime: Option<MeantimeScope>,
     env: &Env,
 ) -> io::Result<()> {
     let events = Arc::new(Mutex::new(ImportEventLog::default()));
-    let mut work = Box::pin(import(host, directories, node, &events, env));
+    let mut work = Box::pin(import(host, directories, node, meantime, &events, env));
     let mut ticks = interval(UPDATE_INTERVAL);
     let lines = LineThrottle::new(LOG_INTERVAL / 2, LOG_INTERVAL);
 
@@ -187,8 +213,7 @@ async fn report_on(
 
     let update = match ended {
         Ok(outcome) => ImportUpdate::Finished(outcome),
-        Err(Fail::Failed(why) | Fail::Usage(why)) => ImportUpdate::Failed(why),
-        Err(Fail::Told | Fail::Closed) => ImportUpdate::Failed("see above".to_owned()),
+        Err(fail) => ImportUpdate::Failed(text_of(fail)),
     };
     channel.send(&update).await
 }
@@ -197,32 +222,46 @@ async fn import(
     host: &HostDirectory,
     directories: &InfluxDirectories,
     node: SocketAddr,
+    meantime: Option<MeantimeScope>,
     events: &Arc<Mutex<ImportEventLog>>,
     env: &Env,
 ) -> Result<FirstImportOutcome, Fail> {
     let source =
         Source::open_directories(&directories.paths).map_err(|error| explain(error.into()))?;
     let files = listing(&source, directories);
-    tell(&format!(
-        "note: importing InfluxDB's files in {directories}, which have {} of values; the gateway opens afterwards",
-        bytes(files.value_bytes)
-    ));
 
     let state = ledger::state_file(host);
     let recorded = Arc::clone(events);
     let options = ImportOptions::default()
-        .first_start(true)
-        .passwords(true)
         .mixed_types(MixedTypes::Float)
         .fix_names(true)
         .state(&state)
         .env(env.clone())
         .on_event(move |event| recorded.locked().record(event));
 
+    let is_first_start = meantime.is_none();
+    let options = match meantime {
+        None => {
+            tell(&format!(
+                "note: importing InfluxDB's files in {directories}, which have {} of values; the gateway opens afterwards",
+                bytes(files.value_bytes)
+            ));
+            options.first_start(true).passwords(true)
+        }
+        // Only the named users get passwords, so a user who was dropped in Quorate stays out.
+        Some(MeantimeScope { from_ns, replaced_users, imported_users }) => {
+            options.from(from_ns).replace_users(replaced_users).imported_users(imported_users)
+        }
+    };
+
     let client = Client::builder().local_node(LocalNode::on_host(node, host.setting("advertise")));
     let client = client.certificates(host.certs()).env(env.clone()).connect().await?;
     let copy = async {
-        let attempt = ImportAttempt::resume(host, &client, &files, source.meta()).await?;
+        let attempt = if is_first_start {
+            Some(ImportAttempt::resume(host, &client, &files, source.meta()).await?)
+        } else {
+            None
+        };
         for file in ledger::state_files(host).iter().chain([&state]) {
             host.create_for_owner(file)?;
         }
@@ -230,14 +269,20 @@ async fn import(
         let users = source.meta().users.iter().map(|user| user.name.clone()).collect();
         let plan = Import::plan_files(InfluxFiles::from_source(source), &client, options).await;
         let plan = plan.map_err(explain)?;
-        attempt.record(host, &client, &plan.databases(), users).await?;
+        if let Some(attempt) = attempt {
+            attempt.record(host, &client, &plan.databases(), users).await?;
+        }
         plan.run().await.map_err(explain)
     };
     let copied = copy.await;
     client.close().await;
 
     let counts = copied?;
-    Ok(report::outcome(files, &counts, &events.locked().remarks))
+    if is_first_start {
+        Ok(report::outcome(files, &counts, &events.locked().remarks))
+    } else {
+        Ok(report::outcome_of_meantime(files, &counts))
+    }
 }
 
 /// Words an error without the flags of the command, which a container cannot pass.

@@ -52,6 +52,18 @@ pub(super) fn outcome(
     FirstImportOutcome { files, values, expired: total.expired, is_complete, report }
 }
 
+/// Sums up a later import, which copies only from some time on. Its report lists the losses.
+pub(super) fn outcome_of_meantime(files: InfluxFileListing, counts: &Report) -> FirstImportOutcome {
+    let total = counts.total();
+    FirstImportOutcome {
+        files,
+        values: total.copied,
+        expired: total.expired,
+        is_complete: counts.verdict() != Verdict::Incomplete,
+        report: printable_lines(&losses(counts).join("\n")).into_owned(),
+    }
+}
+
 fn losses(report: &Report) -> Vec<String> {
     let mut losses = Vec::new();
     for measurement in
