@@ -17,7 +17,7 @@ from stack import AS_ROOT, HISTORY, LOGS, OPEN, Stack, children
 READY = command("/ready", CHANGING)
 REPORT = command("first-start-import.txt", CHANGING)
 EXPORT = command("quorate export", CHANGING)
-WRITE_BACK = command("^split ", CHANGING)
+WRITE_BACK = command("^LC_ALL=C awk ", CHANGING)
 IMPORT_NEWER = command("--import-newer", CHANGING)
 IMPORT_RUNNING = command("quorate import influx http")
 WAIT = command("^quorate status --wait replicated")
