@@ -60,5 +60,6 @@ mod stored_text;
 mod strangers;
 mod subscriptions;
 mod turns;
+mod unconfirmed_logins;
 mod unencoded_urls;
 mod users;

@@ -5,8 +5,9 @@
 //! kinds of rights.
 //!
 //! `credentials` extracts the secret from a request, `token_cache` keeps a copy of the tokens and
-//! users, `passwords` checks the passwords of users, and `browser` recognises requests from web
-//! pages. `audit` logs who made which change, and `senders` counts the points of each token.
+//! users, and `lease` limits how long that copy counts. `passwords` checks the passwords of users,
+//! and `browser` recognises requests from web pages. `audit` logs who made which change, and
+//! `senders` counts the points of each token.
 //!
 //! Invariants:
 //!
@@ -15,7 +16,7 @@
 //! - Until a cluster has its first token, it is open only to programs on this machine. A reverse
 //!   proxy that does not announce itself counts as such a program.
 //! - Until the gateway has fetched the tokens, it admits no sender, and all its refusals are
-//!   temporary.
+//!   temporary. The same holds while it has no lease for them, unless its settings waive that.
 //! - An `open` gateway requires no token.
 //! - Without a token, no web page except the gateway's own can read, hide or delete data.
 //! - No response contains any part of a secret.
@@ -25,6 +26,7 @@ mod browser;
 mod confirm;
 mod credentials;
 pub(crate) mod fuzzing;
+mod lease;
 mod passwords;
 pub(crate) mod senders;
 mod token_cache;
@@ -47,6 +49,7 @@ pub(crate) use self::browser::is_browser;
 pub use self::browser::is_foreign_page;
 use self::{
     browser::{is_own_host, is_own_origin},
+    lease::LoginLease,
     passwords::PasswordVerifier,
     token_cache::TokenCache,
 };
@@ -55,9 +58,17 @@ use crate::{
     http::{parameters::RequestParameters, refusal::HttpRefusal},
 };
 
-/// How long the gateway waits for the tokens at startup, or for a change of the users to arrive.
-/// Requests that come before the first tokens get a temporary refusal.
+/// How long the gateway waits for the tokens at startup, or for a change of the users to arrive. A
+/// request waits as long for the lease, and then gets a temporary refusal.
 const TOKEN_FETCH_WAIT: Duration = Duration::from_secs(2);
+
+/// The reason why requests fail until the gateway has received the list of tokens.
+pub(crate) const STARTING: &str = "the gateway has not loaded the tokens from the cluster yet";
+
+/// The reason why requests fail while the gateway has no lease.
+pub(crate) const UNCONFIRMED: &str = "no majority of the nodes confirms the gateway's tokens and \
+    passwords, so they may be out of date; 'quorate status' shows the nodes, and the gateway's \
+    setting trust_unconfirmed_logins accepts such logins";
 
 const NO_TOKENS: &str = "authorization failed: the cluster has no tokens yet, so the gateway \
     serves only its own machine. Make a token with 'quorate token create NAME --database DB', or \
@@ -85,6 +96,8 @@ pub(crate) struct AccessControl {
     /// The gateway's copy of the tokens and users. It is `None` until the cluster has reported
     /// them.
     known: watch::Receiver<Option<TokenCache>>,
+    /// It is `None` if the gateway is open, or trusts that copy without a confirmation.
+    lease: Option<LoginLease>,
     map: watch::Receiver<Arc<ClusterMap>>,
     passwords: Option<PasswordVerifier>,
     _token_task: Option<AbortOnDropHandle<()>>,
@@ -132,30 +145,54 @@ impl AccessControl {
         let (publish, mut known) = watch::channel(None);
         let following =
             (!open).then(|| tokio::spawn(token_cache::follow(client.clone(), publish).boxed()));
-        if !open {
+        let needs_lease = !open && !config.trust_unconfirmed_logins;
+        let lease = needs_lease.then(|| LoginLease::start(client.clone(), known.clone()));
+        if let Some(lease) = &lease {
+            lease.wait(TOKEN_FETCH_WAIT).await;
+        } else if !open {
             let _ = timeout(TOKEN_FETCH_WAIT, known.wait_for(Option::is_some)).await;
         }
+
         Self {
             open,
             allowed_hosts,
             trusts_local_proxies: config.trusts_local_proxies,
             known,
+            lease,
             map: client.watch(),
             passwords: Some(PasswordVerifier::new(client.clone())),
             _token_task: following.map(AbortOnDropHandle::new),
         }
     }
 
-    /// Whether senders can be authenticated yet.
-    pub(crate) fn is_ready(&self) -> bool {
-        self.open || self.known.borrow().is_some()
+    /// The reason why senders cannot be authenticated now, if there is one.
+    pub(crate) fn obstacle(&self) -> Option<&'static str> {
+        if !self.open && self.known.borrow().is_none() {
+            Some(STARTING)
+        } else {
+            self.lapsed_lease().map(|_| UNCONFIRMED)
+        }
+    }
+
+    /// The lease, if the gateway needs one and it is not valid.
+    fn lapsed_lease(&self) -> Option<&LoginLease> {
+        self.lease.as_ref().filter(|lease| !lease.is_valid())
+    }
+
+    /// Refuses temporarily unless the copy of the tokens counts. It waits briefly for a lease,
+    /// which a gateway that has just started or reconnected is about to get.
+    async fn check_lease(&self) -> Result<(), HttpRefusal> {
+        let Some(lease) = self.lapsed_lease() else { return Ok(()) };
+        Box::pin(lease.wait(TOKEN_FETCH_WAIT)).await;
+        self.obstacle().map_or(Ok(()), |why| Err(retry_later(why)))
     }
 
     pub(crate) fn user_updates(&self) -> UserUpdates {
         UserUpdates(self.known.clone())
     }
 
-    /// Like [`Self::admit`], and also admits a user with the right password.
+    /// Like [`Self::admit`], but only under the lease, and also admits a user with the right
+    /// password.
     pub(crate) async fn log_in(
         &self,
         peer: SocketAddr,
@@ -163,6 +200,8 @@ impl AccessControl {
         headers: &HeaderMap,
         parameters: &RequestParameters,
     ) -> Result<CallerIdentity, HttpRefusal> {
+        self.check_lease().await?;
+
         // Try the secret as a token first, because checking a password is slow.
         let refusal = match self.admit(peer, method, headers, parameters) {
             Err(refusal) if refusal.status == StatusCode::UNAUTHORIZED => refusal,
@@ -183,6 +222,7 @@ impl AccessControl {
         }
 
         // A check may take seconds, in which the user can get other rights or another password.
+        self.check_lease().await?;
         let now = find().filter(|now| now.rights.hash == user.rights.hash);
         let now = now.ok_or_else(|| {
             HttpRefusal::temporary(
@@ -193,7 +233,7 @@ impl AccessControl {
     }
 
     /// Identifies a sender that has a token or needs none, and refuses all others.
-    pub(crate) fn admit(
+    fn admit(
         &self,
         peer: SocketAddr,
         method: &Method,
@@ -209,10 +249,7 @@ impl AccessControl {
             });
         }
 
-        let Some(known) = self.known.borrow().clone() else {
-            let text = "the gateway has not loaded the tokens from the cluster yet; retry the request shortly";
-            return Err(HttpRefusal::temporary(text));
-        };
+        let known = self.known.borrow().clone().ok_or_else(|| retry_later(STARTING))?;
         if !known.any {
             return self.admit_without_tokens(peer, method, headers);
         }
@@ -252,6 +289,10 @@ impl AccessControl {
         }
         Ok(if is_foreign { CallerIdentity::ForeignPage } else { CallerIdentity::Anybody })
     }
+}
+
+fn retry_later(reason: &str) -> HttpRefusal {
+    HttpRefusal::temporary(format!("{reason}; retry the request shortly"))
 }
 
 /// Whether a request comes from this machine. A request that a proxy has forwarded counts as

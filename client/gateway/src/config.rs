@@ -34,6 +34,11 @@ pub struct GatewayConfig {
     /// then everybody needs one, and while the cluster has none, only programs on the same machine
     /// are served. Only for networks in which you trust everybody.
     pub open: bool,
+    /// Whether the gateway keeps accepting the tokens and passwords that it knows while it reaches
+    /// no majority of the nodes. Default false: it answers 503 until a majority has confirmed them
+    /// after its start, and again after 60 s without a confirmation. With true, a revoked login
+    /// works for as long as the gateway is cut off.
+    pub trust_unconfirmed_logins: bool,
     /// Host names under which programs and browsers without a token may reach the gateway, beside
     /// `localhost` and loopback addresses. None by default. Other names are refused because a web
     /// page could have sent the request. Without TLS, a page that knows a name in this list can
@@ -230,6 +235,7 @@ impl Default for GatewayConfig {
             tls_key: None,
             plain: false,
             open: false,
+            trust_unconfirmed_logins: false,
             allowed_hosts: Vec::new(),
             consistency: Level::Quorum,
             database: None,

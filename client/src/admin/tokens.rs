@@ -20,7 +20,10 @@ use quorate_protocol::{
 use quorate_transport::env::Env;
 
 use super::Admin;
-use crate::error::{Error, detail::with_remedy};
+use crate::{
+    core::cluster::current::current_map_idly,
+    error::{Error, detail::with_remedy},
+};
 
 /// The prefix of every secret, so that people and scanners recognise a leaked secret.
 const PREFIX: &str = "quorate_";
@@ -153,9 +156,9 @@ impl Admin<'_> {
         self.change_metadata(grant).await.map(drop).map_err(explain_old_node)
     }
 
-    /// Revokes a token. Gateways refuse its secret within a second, unless they reach no node. They
-    /// keep requiring a token after the last one is revoked, until [`Self::open_gateways`] is
-    /// called.
+    /// Revokes a token. Gateways refuse its secret within a second, or by default within a minute
+    /// if they are cut off. They keep requiring a token after the last one is revoked, until
+    /// [`Self::open_gateways`] is called.
     ///
     /// # Errors
     /// [`Code::Invalid`] if there is no token of this name; [`Code::Unauthorised`]; as
@@ -253,6 +256,22 @@ impl Admin<'_> {
         let tokens = (reply.edition != edition).then(read).transpose();
         let tokens = tokens.map_err(|why| Error::refused(Code::Malformed, why.to_string()))?;
         Ok(TokenNews { index: reply.index, any: reply.any, edition: reply.edition, tokens })
+    }
+
+    /// Returns the index of a map that a majority has confirmed, as
+    /// [`Client::current_map`](crate::Client::current_map) does. Tokens of at least this index have
+    /// every revocation that was complete before the call. This is meant for polling, like
+    /// [`Self::tokens_if_changed`].
+    ///
+    /// # Errors
+    /// As [`Client::current_map`](crate::Client::current_map).
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn poll_current_index(self, timeout: Duration) -> Result<MetaIndex, Error> {
+        Ok(current_map_idly(self.core, timeout).await?.index)
     }
 }
 

@@ -108,8 +108,14 @@ impl ClientCore {
 
     /// Waits until the first dial of every node has succeeded or failed, and returns whether all
     /// have. If most nodes are up, the wait is short, because a dead node never answers a dial.
-    pub(crate) async fn first_dials(&self, deadline: Instant) -> bool {
-        if self.reached(deadline).await.is_err() {
+    pub(crate) fn first_dials(&self, deadline: Instant) -> impl Future<Output = bool> {
+        self.pool.wake();
+        self.first_dials_idly(deadline)
+    }
+
+    /// Like [`Self::first_dials`], but does not count as activity.
+    pub(crate) async fn first_dials_idly(&self, deadline: Instant) -> bool {
+        if self.reached_idly(deadline).await.is_err() {
             return false;
         }
         let peers = self.pool.peers();

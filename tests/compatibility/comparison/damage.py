@@ -89,7 +89,8 @@ class Scene:
     def __init__(self, cluster: Cluster, sync: str, ending: str, seed: int) -> None:
         self.cluster, self.random, self.lines = cluster, Random(seed), set[str]()
         self.first, self.last, others = cluster.nodes[:2], cluster.nodes[2:], cluster.nodes[1:]
-        settings = SETTINGS | {"durability": SYNCS[sync]}
+        # The first node takes writes while the others are down, for which a gateway that checks logins has only a minute.
+        settings = SETTINGS | {"durability": SYNCS[sync], "gateway_settings.open": True}
         # A comparison of replicas would fold the quiet shard in some runs, and not in others.
         cluster.found(settings | {"compare_s": 0})
         cluster.create("d")

@@ -201,19 +201,25 @@ def losing_a_volume(sender: Sender) -> None:
     check_own_copy(sender)
 
 
+def check_alone(sender: Sender, service: str) -> None:
+    """Fails unless the first pod, which has no majority, refuses logins through this Service, and lets a certificate read."""
+    sender.connect(service, 503)
+    assert sender.post("/query?db=metrics&consistency=one&q=SHOW+MEASUREMENTS", "")[0] == 503
+    own = {int(it) for it in re.findall(r"v=(\d+)i", quorate("export metrics --consistency one"))}
+    assert sender.acknowledged <= own, len(sender.acknowledged - own)
+
+
 def starting_alone(sender: Sender) -> None:
     """The first pod loses its majority. It then starts while the others are down: with its data, and then without."""
     stop = "kubectl scale sts/quorate --replicas=0; kubectl wait --for=delete pods -l app.kubernetes.io/name=quorate --timeout=5m"
     sh("kubectl scale sts/quorate --replicas=1; kubectl wait --for=condition=Ready=false pod/quorate-0 --timeout=5m")
-    sender.connect("quorate-nodes")
-    assert sender.acknowledged <= sender.read("one")
+    check_alone(sender, "quorate-nodes")
     assert not succeeds("kubectl wait --for=condition=Ready pod/quorate-0 --timeout=15s")
 
     sh(f"{stop}; kubectl scale sts/quorate --replicas=1")
     wait_ready(1)
-    sender.connect()
+    check_alone(sender, "quorate")
     assert not succeeds("kubectl wait --for=condition=Ready=false pod/quorate-0 --timeout=25s")
-    assert sender.acknowledged <= sender.read("one")
 
     sh(f"{stop}; kubectl delete pvc/data-quorate-0; kubectl scale sts/quorate --replicas=1")
     wait_until("a waiting pod", lambda: succeeds("kubectl logs quorate-0 | grep 'no other pod answers as a member'"))

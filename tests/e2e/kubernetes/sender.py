@@ -28,13 +28,13 @@ class Sender:
         self.acknowledged = set[int]()
         self.connect()
 
-    def connect(self, service: str = "quorate") -> None:
-        """Reads the Secret, and waits until this Service answers and asks for a login."""
+    def connect(self, service: str = "quorate", status: int = 401) -> None:
+        """Reads the Secret, and waits until this Service answers a request without a login with this status."""
         secret = {key: base64.b64decode(value).decode() for key, value in get("secret/quorate")["data"].items()}
         self.login = {"Authorization": "Basic " + base64.b64encode(f"admin:{secret['password']}".encode()).decode()}
         trust = ssl.create_default_context(cadata=secret["ca.crt"])
         self.link = http.client.HTTPSConnection(f"{service}.default.svc", 8086, context=trust, timeout=30)
-        wait_until(f"the Service {service}", lambda: self.post("/write?db=metrics", "m v=1i", {})[0] == 401)
+        wait_until(f"the Service {service}", lambda: self.post("/write?db=metrics", "m v=1i", {})[0] == status)
 
     def post(self, path: str, body: str, headers: dict[str, str] | None = None) -> tuple[int, str]:
         """Sends one request. A broken connection has the status 0."""
@@ -59,10 +59,10 @@ class Sender:
             failures.append(answer)
         return failures
 
-    def read(self, level: str = "quorum") -> set[int]:
+    def read(self) -> set[int]:
         """The numbers that the cluster has."""
         self.link.close()
-        status, text = self.post(f"/query?db=metrics&consistency={level}&q={urllib.parse.quote('SELECT v FROM m')}", "")
+        status, text = self.post(f"/query?db=metrics&consistency=quorum&q={urllib.parse.quote('SELECT v FROM m')}", "")
         assert status == 200 and '"error"' not in text, text
         return {value for _, value in json.loads(text)["results"][0]["series"][0]["values"]}
 

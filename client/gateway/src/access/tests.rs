@@ -51,6 +51,7 @@ fn access(open: bool, known: Option<Vec<Token>>) -> AccessControl {
         allowed_hosts: vec!["Gateway.lan".to_owned()],
         trusts_local_proxies: false,
         known: watch::channel(known).1,
+        lease: None,
         map,
         passwords: None,
         _token_task: None,

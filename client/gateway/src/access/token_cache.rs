@@ -6,7 +6,7 @@
 //! Invariants:
 //!
 //! - While a node responds, the creation or revocation of a token takes effect within a second.
-//!   While no node responds, the known tokens stay valid.
+//!   While no node responds, the copy stays as it is, and `lease` decides how long it counts.
 //! - A response from a node that is behind never brings a revoked token back. Such a node is not
 //!   trusted at startup either, because tokens may have changed while it was down.
 //! - Tokens revert to an earlier state only when the whole cluster does, because all nodes were
@@ -27,9 +27,9 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// rights may change.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a node may take to answer.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the start waits for a majority to confirm the map. After that, the gateway uses the
-/// tokens that a node knows.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the start waits for a majority to confirm the map. After that, the gateway copies the
+/// tokens that a node knows. Only a gateway that needs no lease goes by those.
 const MAP_CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between two attempts to confirm the map.
 const CONFIRM_PAUSE: Duration = Duration::from_millis(50);
@@ -154,11 +154,12 @@ pub(super) async fn follow(client: Client, publish: watch::Sender<Option<TokenCa
             }
             // A cluster that contains a node of an earlier version cannot have tokens.
             Err(error) if error.code() == Code::Unsupported && known.edition == 0 => {
-                publish.send_replace(Some(TokenCache::default()));
+                let index = client.map().index;
+                publish.send_replace(Some(TokenCache { index, ..TokenCache::default() }));
             }
             Err(error) if !replace(&mut failing, true) => {
                 let error = format!("{error:#}");
-                tracing::warn!(%error, "cannot refresh the tokens, so the gateway keeps using its cached tokens");
+                tracing::warn!(%error, "cannot refresh the gateway's tokens");
             }
             Err(_) => {}
         }

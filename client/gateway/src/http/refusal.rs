@@ -187,7 +187,7 @@ mod tests {
     use quorate_protocol::code::Class;
 
     use super::*;
-    use crate::monitoring::health;
+    use crate::access::{STARTING, UNCONFIRMED};
 
     /// A fault that the protocol calls passing never becomes one that makes senders drop their
     /// points.
@@ -221,7 +221,8 @@ mod tests {
             let refusal = HttpRefusal::temporary(text);
             assert!(!is_harmful(&refusal.text), "{refusal}");
         }
-        // This one stands in answers as it is.
-        assert!(!is_harmful(health::STARTING));
+        // These stand in answers as they are.
+        assert!(!is_harmful(STARTING));
+        assert!(!is_harmful(UNCONFIRMED));
     }
 }

@@ -16,9 +16,6 @@ use crate::{
     shared::SharedGatewayState,
 };
 
-/// The reason why writes fail until the gateway has received the list of tokens.
-pub(crate) const STARTING: &str = "the gateway has not loaded the tokens from the cluster yet";
-
 /// Confirms that the gateway runs. With `verbose`, the answer includes the version.
 pub(crate) fn ping(parameters: &RequestParameters) -> HttpAnswer {
     match parameters.get("verbose") {
@@ -32,7 +29,7 @@ pub(crate) fn ping(parameters: &RequestParameters) -> HttpAnswer {
 pub(crate) fn health(shared: &SharedGatewayState) -> HttpAnswer {
     let trouble = shared.store.client().cannot_write(shared.config.consistency);
     let trouble = trouble.as_deref().map(for_operator);
-    let trouble = trouble.as_deref().or((!shared.access.is_ready()).then_some(STARTING));
+    let trouble = trouble.as_deref().or(shared.access.obstacle());
     let trouble = shared.host_trouble.get().and_then(|cause| cause()).or(trouble);
     let (status, name, message) = match trouble {
         None => (StatusCode::OK, "pass", "ready for queries and writes"),

@@ -52,8 +52,17 @@ pub(crate) async fn current_map(
     core: &ClientCore,
     timeout: Duration,
 ) -> Result<Arc<ClusterMap>, Error> {
+    core.pool.wake();
+    current_map_idly(core, timeout).await
+}
+
+/// Like [`current_map`], but does not count as activity, so an idle connection pool stays idle.
+pub(crate) async fn current_map_idly(
+    core: &ClientCore,
+    timeout: Duration,
+) -> Result<Arc<ClusterMap>, Error> {
     let timeout = timeout.min(FOREVER);
-    core.reached(Instant::now() + timeout).await?;
+    core.reached_idly(Instant::now() + timeout).await?;
     let confirmed = confirm(core, timeout, timeout, |_| false).await;
     confirmed.map_err(|unconfirmed| unconfirmed.error())?;
     Ok(core.topology.map())
@@ -102,7 +111,7 @@ pub(crate) async fn confirm(
     let begun = Instant::now();
     let mut asked = core.pool.up().len();
     let (mut confirmed, _) =
-        tokio::join!(shared_attempt(core, timeout), core.first_dials(begun + timeout));
+        tokio::join!(shared_attempt(core, timeout), core.first_dials_idly(begun + timeout));
     while let Err(unconfirmed) = confirmed {
         let end = begun + if unconfirmed.is_pending { election } else { timeout };
         let is_late = Instant::now() >= end || core.cancel.is_cancelled();

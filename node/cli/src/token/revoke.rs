@@ -8,7 +8,8 @@ use super::{LIST_TIMEOUT, NO_TOKEN_LEFT_NOTE, fail};
 use crate::{connect::ConnectFlags, fail::Fail, output::Output};
 
 const HELP: &str = "\
-Every gateway that reaches the cluster refuses the secret within a second. Requests in progress finish.
+Every gateway refuses the secret within a second, or by default within a minute if it is cut off.
+Requests in progress finish.
 Gateways keep requiring a token after the last one is revoked, until 'quorate token open'.
 This command needs a certificate with role admin.";
 
