@@ -7,6 +7,7 @@ mod images;
 mod losses;
 mod many;
 mod processes;
+mod readers;
 mod uneven;
 
 use std::{

@@ -91,6 +91,8 @@ pub(crate) struct NodeServices {
     /// Problems with the machine, as reported by the program that hosts this node. Operators see
     /// them as notices (health warnings).
     pub(crate) host_notices: std::sync::Mutex<Vec<quorate_protocol::message::Notice>>,
+    /// Why the gateway in this process needs no login, if there is such a gateway.
+    pub(crate) open_gateway: std::sync::OnceLock<quorate_protocol::message::OpenGateway>,
     /// Limits how many requests for disk usage run at once.
     pub(crate) usage_permits: query::usage::MeasurePermits,
     /// Tracks the renewals of a gateway's lease. That lease gives one gateway at a time the right

@@ -37,7 +37,7 @@ use quorate_protocol::{
     hello::{Introduction, MINOR},
     id::NodeId,
     map::ClusterMap,
-    message::{ConfirmTime, Notice},
+    message::{ConfirmTime, Notice, OpenGateway},
 };
 use quorate_transport::{
     connection::{Dialer, Local},
@@ -491,6 +491,13 @@ impl Node {
     #[doc(hidden)]
     pub fn end_host_notice(&self, kind: &str) {
         self.services.host_notices.locked().retain(|notice| notice.kind != kind);
+    }
+
+    /// Makes the node report that the gateway in its process needs no login, which a restore asks
+    /// for. Calls after the first are ignored.
+    #[doc(hidden)]
+    pub fn report_open_gateway(&self, cause: OpenGateway) {
+        let _ = self.services.open_gateway.set(cause);
     }
 
     /// A handle for health checks and metrics, which may outlive the node.

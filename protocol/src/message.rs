@@ -98,7 +98,7 @@ pub use self::{
         Spanned,
     },
     status::{NodeStatus, QueueStatus, RaftRole, Status},
-    survey::{Lacking, Member, MemberReport, MemoryUse, Notice, Survey, Surveyed},
+    survey::{Lacking, Member, MemberReport, MemoryUse, Notice, OpenGateway, Survey, Surveyed},
     times::{AcceptVersions, ConfirmTime, ReadTimes, TimeConfirmed, TimesRead, VersionsAccepted},
     tokens::{TokenList, Tokens},
     turn::{

@@ -7,6 +7,7 @@ use quorate_client::admin::{Change, GrantScope};
 use quorate_protocol::{
     definition::{Certificate, Edit},
     grant::OTHERS,
+    message::OpenGateway,
 };
 use quorate_tests::harness::ql::ql;
 
@@ -211,6 +212,75 @@ fn no_restore_lets_a_client_in_that_neither_cluster_has_let_in_or_takes_a_grant_
     });
 }
 
+fn without_logins() -> RestoreOptions {
+    RestoreOptions { without_logins: true, ..RestoreOptions::default() }
+}
+
+#[test]
+fn a_client_anywhere_learns_which_node_has_a_gateway_that_only_influxdbs_file_opens() {
+    simulated(async {
+        let mut old = Cluster::simulated(1, 14_906).await;
+        let dir = TempDir::new().unwrap();
+        let client = old.client().await;
+        create_database(&client, DATABASE, 1).await;
+        back_up(&client, &dir).await;
+        client.admin().create_token("token", &TokenRights::default().admin(true)).await.unwrap();
+        let protected = TempDir::new().unwrap();
+        back_up(&client, &protected).await;
+        old.finish().await;
+
+        let mut new = Cluster::simulated(2, 14_907).await;
+        let client = new.client().await;
+        let opened = NodeId(2);
+        new.node(opened).report_open_gateway(OpenGateway::ByInfluxFile);
+        let refusal = restore(&client, protected.path(), without_logins()).await.unwrap_err();
+        let name = client.map().name_of(opened);
+        assert!(matches!(&refusal, Error::OpenedByFile(node) if *node == name), "{refusal}");
+        assert!(client.map().databases.is_empty());
+
+        // Data that needed no login is no concern.
+        restore(&client, dir.path(), named("public")).await.unwrap();
+
+        // An operator who has opened a gateway needs no token either.
+        new.stop(opened).await;
+        new.restart(opened).await;
+        new.wait_up(&client, &new.ids()).await;
+        let refusal = restore(&client, protected.path(), named("copy")).await.unwrap_err();
+        assert!(matches!(refusal, Error::NoLogins), "{refusal}");
+        new.node(opened).report_open_gateway(OpenGateway::Chosen);
+        restore(&client, protected.path(), named("copy")).await.unwrap();
+        new.finish().await;
+    });
+}
+
+#[test]
+fn a_cluster_that_has_gone_back_to_before_its_first_token_has_not_lifted_that_limit() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 14_908).await;
+        let only = NodeId(1);
+        let dir = TempDir::new().unwrap();
+        let client = cluster.client().await;
+        create_database(&client, "test", 1).await;
+        let image = cluster.image(only);
+
+        create_database(&client, DATABASE, 1).await;
+        for number in 0..5 {
+            let rights = TokenRights::default().database(DATABASE, Access::READ);
+            client.admin().create_token(&format!("token{number}"), &rights).await.unwrap();
+        }
+        back_up(&client, &dir).await;
+        client.close().await;
+
+        cluster.stop(only).await;
+        cluster.restore(only, &image);
+        cluster.restart(only).await;
+        let client = cluster.client().await;
+        let refusal = restore(&client, dir.path(), named("copy")).await.unwrap_err();
+        assert!(matches!(refusal, Error::NoLogins), "{refusal}");
+        cluster.finish().await;
+    });
+}
+
 #[test]
 fn the_tokens_of_a_backup_may_take_more_than_other_commands() {
     simulated(async {
@@ -288,8 +358,7 @@ fn a_cluster_stays_new_through_abandoned_restores_until_it_has_a_database_or_a_r
             }
 
             abandon_restore(&client, &dir).await;
-            let last =
-                Restore::prepare(&client, dir.path(), RestoreOptions::default()).await.unwrap();
+            let last = Restore::prepare(&client, dir.path(), without_logins()).await.unwrap();
             let is_new = matches!(between, "nothing" | "a restart");
             assert_eq!(last.omits_grants(), !is_new, "{between}");
             last.run().await.unwrap();
@@ -306,7 +375,7 @@ fn a_cluster_stays_new_through_abandoned_restores_until_it_has_a_database_or_a_r
 
 /// Interrupts a restore as soon as its database exists, and drops that.
 async fn abandon_restore(client: &Client, dir: &TempDir) {
-    let mut running = Box::pin(restore(client, dir.path(), RestoreOptions::default()));
+    let mut running = Box::pin(restore(client, dir.path(), without_logins()));
     let name = std::future::poll_fn(|context| {
         assert!(running.as_mut().poll(context).is_pending(), "the restore has ended");
         client

@@ -70,6 +70,33 @@ fn the_advice_of_a_restore_that_would_lift_a_limit_runs() {
 }
 
 #[test]
+fn the_advice_of_a_restore_that_would_drop_the_logins_runs() {
+    real(async {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().to_str().unwrap();
+        let cluster_with = async |database: &str| {
+            let cluster = Processes::start(BINARY, 1).await;
+            succeeded(cluster.quorate(&["db", "create", database]).await);
+            cluster
+        };
+        let old = cluster_with("home").await;
+        succeeded(old.quorate(&["token", "create", "telegraf", "--database", "home"]).await);
+        succeeded(old.quorate(&["backup", path]).await);
+
+        let new = cluster_with("test").await;
+        let refusal = new.quorate(&["restore", path]).await.stderr;
+        assert!(refusal.contains("--without-logins"), "{refusal}");
+        let copy = ["restore", path, "--database", "home", "--as", "open", "--without-logins"];
+        succeeded(new.quorate(&copy).await);
+
+        let advice = refusal.split('\'').find_map(|part| part.strip_prefix("quorate token "));
+        let words: Vec<_> = advice.expect(&refusal).split(' ').collect();
+        succeeded(new.quorate(&[&["token"], &words[..]].concat()).await);
+        succeeded(new.quorate(&["restore", path]).await);
+    });
+}
+
+#[test]
 #[ignore = "slow"]
 fn five_nodes_under_load_are_restored_into_three_although_commands_and_nodes_are_killed() {
     real(async {

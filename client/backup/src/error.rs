@@ -85,13 +85,29 @@ pub enum Error {
     /// A restore would overwrite this database.
     #[error("database {0:?} exists, and a restore never overwrites one")]
     Exists(String),
-    /// The snapshot limits these clients, and the cluster has no grants for them, so they could use
-    /// all restored data. Nothing was changed.
+    /// The snapshot limits these clients, and the cluster has no grants of their own for them, so
+    /// they could use restored data that they could not use before.
     #[error(
-        "the snapshot limits the clients {0:?}, but this cluster would let them use all restored \
-         data, so nothing was restored"
+        "the snapshot limits the clients {0:?}, but this cluster would lift their limits in the \
+         restored data, so nothing was restored"
     )]
     Unlimited(Vec<String>),
+    /// Logins have protected the data of the snapshot, and only a default in InfluxDB's file opens
+    /// the gateway in the container of this node.
+    #[error(
+        "the snapshot has users or tokens, but the container of node {0} checks none, because \
+         InfluxDB's file has auth-enabled = false, so nothing was restored"
+    )]
+    OpenedByFile(String),
+    /// Logins have protected the data of the snapshot. The cluster requires none, and does not get
+    /// those of the snapshot. [`without_logins`](crate::RestoreOptions::without_logins) accepts
+    /// that.
+    #[error(
+        "the snapshot has users or tokens, but this cluster has none, and does not get them \
+         because it has had a database. Its gateways would serve the data to every program on \
+         their machines, so nothing was restored"
+    )]
+    NoLogins,
     /// An unfinished restore of other data has reserved the name of a database.
     #[error("database {name:?} is being restored from another snapshot")]
     Reserved {
@@ -224,6 +240,19 @@ impl Error {
                     ),
                 ];
             }
+            Self::OpenedByFile(_) => &[
+                "to check passwords, start that container with INFLUXDB_HTTP_AUTH_ENABLED=true and \
+                 INFLUXDB_ADMIN_USER, and restore again",
+                "to let everybody read and drop the data, start it with \
+                 INFLUXDB_HTTP_AUTH_ENABLED=false instead",
+            ],
+            Self::NoLogins => &[
+                "to get the users and tokens back, restore into a cluster that has never had a \
+                 database, and start its writers afterwards",
+                "or make this cluster require a login, as with 'quorate token create admin --role \
+                 admin', and restore again",
+                "--without-logins restores the data anyway",
+            ],
             Self::Unreplicated(_) => &[SEE_STATUS, "run the restore again to continue"],
             Self::Differs { .. } => {
                 &["drop the unfinished database that 'quorate db ls' shows, and restore again"]

@@ -60,6 +60,9 @@ pub struct RestoreOptions {
     /// databases. A cluster that has never had a database gets the tokens and grants of the
     /// snapshot in any case.
     pub with_grants: bool,
+    /// Whether data that tokens or passwords have protected may go into a cluster that has none and
+    /// gets none. The gateways of such a cluster serve all programs on their own machines.
+    pub without_logins: bool,
     /// The rate, the retries and the progress.
     pub transfer: Transfer,
 }
@@ -123,8 +126,8 @@ impl Restore {
     ///
     /// # Errors
     /// There is no such snapshot, a file of it is missing or damaged, or a name is taken. Or the
-    /// snapshot has files of shards that a member of the cluster is too old to read, or limits
-    /// clients that the cluster would not limit.
+    /// snapshot has files of shards that a member of the cluster is too old to read, or the
+    /// cluster would let somebody use the data who could not at the backup.
     #[boxed]
     pub async fn prepare(
         client: &Client,
@@ -147,22 +150,21 @@ impl Restore {
             checked => checked?,
         }
 
-        // Only the nodes know whether all dropped databases were unfinished restores. After a drop,
-        // the command changes nothing.
-        let may_be_new = map.databases.iter().all(|database| Unfinished::of(database).is_some());
-        let is_new_cluster =
-            is_new(&map) || (may_be_new && run.retry(|| client.admin().stay_new()).await?);
+        let is_new_cluster = is_new_cluster(&run, &map).await?;
 
         let number = selection.snapshot.number;
         let reading =
             selection.directory.run(move |directory| guard::read_revocations(directory, number));
         let revocations = reading.await?;
 
-        let is_same_cluster = map.cluster == selection.metadata.cluster;
+        // A cluster that was started from old copies of its directories has the same id, but has
+        // never seen the snapshot's limits.
+        let metadata = &selection.metadata;
+        let is_same_cluster = map.cluster == metadata.cluster && map.index >= metadata.index;
         let restore =
             Self { run, selection, options, is_new_cluster, is_same_cluster, revocations };
         restore.sources().try_for_each(|source| restore.check_name(&map, source))?;
-        restore.check_limits().await?;
+        restore.check_access(is_new_cluster).await?;
         Ok(restore)
     }
 
@@ -204,21 +206,13 @@ impl Restore {
         self.revocations.as_deref()
     }
 
-    /// Whether the snapshot is of another cluster, which had users or tokens.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn brings_protected_data(&self) -> bool {
-        let Metadata { tokens, definitions, .. } = &self.selection.metadata;
-        let has_users = definitions.iter().any(|definition| definition.as_user().is_some());
-        !self.is_same_cluster && (has_users || !tokens.is_empty())
-    }
-
     /// Restores the databases, or continues an interrupted restore of the same snapshot.
     ///
     /// # Errors
     /// A file is damaged, a replica differs from the snapshot, or a node that is needed has been
-    /// unavailable for longer than [`Transfer::patience`]. The unfinished databases then stay under
-    /// their working names.
+    /// unavailable for longer than [`Transfer::patience`]. Or the cluster has changed so that
+    /// [`Self::prepare`] would now refuse to open the data. The unfinished databases then stay
+    /// under their working names.
     #[boxed]
     pub async fn run(self) -> Result<Restored, Error> {
         let run = &self.run;
@@ -236,6 +230,12 @@ impl Restore {
         self.load_all(&shards).await?;
         replicas::wait(run, &restores, shards.len()).await?;
         let comparison = replicas::compare_all(run, &shards).await?;
+
+        // Hours may have passed. A writer that has created its database meanwhile keeps the cluster
+        // from taking the snapshot's tokens and grants.
+        let map = run.retry(|| run.client.current_map(CALL_TIMEOUT)).await?;
+        let is_still_new = self.is_new_cluster && is_new_cluster(run, &map).await?;
+        self.check_access(is_still_new).await?;
 
         run.retry(|| {
             admin.restore_definitions(&restores, &self.selection.metadata, self.access().is_some())
@@ -268,19 +268,21 @@ impl Restore {
         (self.is_new_cluster || self.options.with_grants).then_some(&self.selection.metadata)
     }
 
-    /// Checks that no client gains access only because this cluster has no grants for it. The
-    /// restore cannot limit such a client itself, because that would lock it out of the cluster's
-    /// other databases.
-    async fn check_limits(&self) -> Result<(), Error> {
+    /// Checks that nobody gains access only because this cluster's defaults allow more than the
+    /// snapshot did. The restore cannot tighten those itself, because that would lock clients and
+    /// senders out of the cluster's other databases.
+    async fn check_access(&self, is_new_cluster: bool) -> Result<(), Error> {
         // In the snapshot's own cluster, only an admin can have removed a limit.
-        if self.is_same_cluster || self.selection.metadata.grants.is_empty() {
+        if self.is_same_cluster {
             return Ok(());
         }
 
-        let living = self.run.retry(|| self.run.client.admin().grants(CALL_TIMEOUT)).await?;
-        let gets_grants = self.is_new_cluster && living.is_empty();
-        let clients = guard::unlimited_clients(&self.selection.metadata, &living);
-        if gets_grants || clients.is_empty() { Ok(()) } else { Err(Error::Unlimited(clients)) }
+        let Self { run, selection, options, .. } = self;
+        let restores_grants = self.access().is_some();
+        guard::check_clients(run, &selection.metadata, is_new_cluster, restores_grants).await?;
+
+        let needs_own_logins = !is_new_cluster && !options.without_logins;
+        guard::check_gateways(run, &selection.metadata, needs_own_logins).await
     }
 
     /// Checks that the name of a database is free. The cluster checks that again for each database,
@@ -384,4 +386,13 @@ impl Restore {
             }
         }
     }
+}
+
+/// Whether the cluster with this current map has never had a database, except for unfinished
+/// restores.
+async fn is_new_cluster(run: &TransferRun, map: &ClusterMap) -> Result<bool, Error> {
+    // Only the nodes know whether all dropped databases were unfinished restores. After a drop, the
+    // command changes nothing.
+    let may_be_new = map.databases.iter().all(|database| Unfinished::of(database).is_some());
+    Ok(is_new(map) || (may_be_new && run.retry(|| run.client.admin().stay_new()).await?))
 }

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     files,
-    host::container::{first_import, notices},
+    host::container::{first_import, notices, opened_by_file},
     http::{self, HealthSubject, MetricsServer},
     memory::MemoryAllowance,
     serving::ServingFlags,
@@ -295,6 +295,9 @@ async fn run_once(
 
     if let Some(notice) = notice {
         node.report_host(notice);
+    }
+    if settings.hosted.gateway.is_some() && settings.hosted.gateway_settings.open {
+        node.report_open_gateway(opened_by_file::cause(args.serving.config.as_deref()));
     }
     if settings.hosted.gateway.is_some()
         && let Err(why) = first_import::record_gateway(args.serving.config.as_deref())

@@ -5,7 +5,7 @@
 use std::{io::IsTerminal, num::NonZeroU64, path::PathBuf, time::Instant};
 
 use clap::Args;
-use quorate_backup::{Expiring, Restore, RestoreOptions, Restored};
+use quorate_backup::{Error, Expiring, Restore, RestoreOptions, Restored};
 use quorate_certs::Serial;
 use quorate_client::{Client, Env};
 use serde_json::json;
@@ -15,7 +15,6 @@ use crate::{
     confirm::confirm,
     connect::ConnectFlags,
     fail::Fail,
-    host::container::opened_by_file,
     output::Output,
     table::{bytes, count, counted, first_few, grouped},
     tell, tell_with_help,
@@ -58,6 +57,10 @@ pub(crate) struct RestoreArgs {
     /// Give existing tokens and clients the rights back that they had in the restored databases
     #[arg(long)]
     with_grants: bool,
+    /// Restore data that tokens or passwords have protected into a cluster that has none, whose
+    /// gateways serve all programs on their own machines
+    #[arg(long)]
+    without_logins: bool,
     /// Maximum bytes per second, such as 500k, 50M or 1GiB [default: no limit]
     #[arg(long, value_name = "R", value_parser = parse_byte_rate)]
     rate: Option<NonZeroU64>,
@@ -80,19 +83,29 @@ async fn restore(client: &Client, args: &RestoreArgs, env: &Env) -> Result<(), F
         rename: args.rename.clone(),
         keep_expired: args.keep_expired,
         with_grants: args.with_grants,
+        without_logins: args.without_logins,
         transfer: progress_bar.transfer(args.rate),
     };
     let restore = Restore::prepare(client, &args.dir, options).await.map_err(explain)?;
     check_own_certificate(&restore, args, env)?;
-    if restore.brings_protected_data() {
-        opened_by_file::check_restore(client.map().cluster)?;
-    }
     announce(&restore, args)?;
     let number = restore.snapshot().number;
     let began = Instant::now();
     let restored = restore.run().await;
     progress_bar.clear();
-    report(&restored?, number, began.elapsed().as_secs_f64(), args.connect.json)
+    let restored = restored.map_err(explain_late_refusal)?;
+    report(&restored, number, began.elapsed().as_secs_f64(), args.connect.json)
+}
+
+/// Adds what is left behind if the last step of a restore refuses what its first had allowed.
+fn explain_late_refusal(error: Error) -> Fail {
+    match error {
+        Error::Unlimited(_) | Error::OpenedByFile(_) | Error::NoLogins => Fail::from(error).help(
+            "the cluster has changed during the restore; the unfinished databases stay, and the \
+             next restore continues them",
+        ),
+        other => other.into(),
+    }
 }
 
 /// Refuses a restore whose revocations would lock this command out half-way.

@@ -92,6 +92,7 @@ impl NodeServices {
                 .iter()
                 .map(|(target, count)| (*target, count.hints))
                 .collect(),
+            open_gateway: self.open_gateway.get().copied(),
         }
     }
 

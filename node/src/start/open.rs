@@ -361,6 +361,7 @@ fn assemble(
         password_hashing: Arc::default(),
         reports: Default::default(),
         host_notices: Default::default(),
+        open_gateway: Default::default(),
         usage_permits: Default::default(),
         transfers,
         data,

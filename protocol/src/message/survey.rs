@@ -73,6 +73,17 @@ pub struct MemoryUse {
     pub used: u64,
 }
 
+/// Why the gateway in a node's process serves everybody without a login.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
+pub enum OpenGateway {
+    /// Its operator has asked for that.
+    Chosen,
+    /// Only `auth-enabled = false` in InfluxDB's file says so. Many files have that default without
+    /// their owner's choice.
+    ByInfluxFile,
+}
+
 /// One member's entry in a survey: its encoded report, or the reason why there is none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
@@ -89,7 +100,8 @@ pub struct Member {
     pub shards: Bytes,
     /// A postcard-encoded list of [`Lacking`], ascending by shard and owner. Two more lists may
     /// follow, with one entry for each node that the member keeps hints for. The first has the
-    /// bytes of pending hints, and the second the number of quarantined hints.
+    /// bytes of pending hints, and the second the number of quarantined hints. Since protocol 1.10,
+    /// the reason why the member's gateway is open may follow them.
     pub lacking: Bytes,
 }
 
@@ -137,6 +149,10 @@ pub struct MemberReport {
     /// counted. Nodes up to release 0.1.7 report none.
     #[doc(hidden)]
     pub in_quarantine: Vec<(NodeId, u64)>,
+    /// Why the member's gateway needs no login, if it has such a gateway. Nodes up to release
+    /// 0.1.11 report none.
+    #[doc(hidden)]
+    pub open_gateway: Option<OpenGateway>,
 }
 
 impl Member {
@@ -157,9 +173,13 @@ impl Member {
             shards = postcard::to_extend(comparisons, shards)?;
         }
         let mut lacking = postcard::to_allocvec(&report.lacking)?;
-        if !report.pending_bytes.is_empty() || !report.in_quarantine.is_empty() {
+        let has_queues = !report.pending_bytes.is_empty() || !report.in_quarantine.is_empty();
+        if has_queues || report.open_gateway.is_some() {
             lacking =
                 postcard::to_extend(&(&report.pending_bytes, &report.in_quarantine), lacking)?;
+        }
+        if let Some(open_gateway) = &report.open_gateway {
+            lacking = postcard::to_extend(open_gateway, lacking)?;
         }
         Ok(Self {
             node: report.status.node,
@@ -203,8 +223,9 @@ impl Member {
         let (lacking, more) = read("list of pending repairs", &self.lacking)?;
         let (pending_bytes, more) =
             if more.is_empty() { (Vec::new(), more) } else { read("pending bytes", more)? };
-        let in_quarantine =
-            if more.is_empty() { Vec::new() } else { read("hints in quarantine", more)?.0 };
+        let (in_quarantine, more) =
+            if more.is_empty() { (Vec::new(), more) } else { read("hints in quarantine", more)? };
+        let open_gateway = if more.is_empty() { None } else { Some(read("gateway", more)?.0) };
 
         Ok(MemberReport {
             status,
@@ -216,6 +237,7 @@ impl Member {
             memory,
             pending_bytes,
             in_quarantine,
+            open_gateway,
         })
     }
 }
@@ -261,6 +283,7 @@ mod tests {
             memory: Some(MemoryUse { limit: 256 << 20, used: 30 << 20 }),
             pending_bytes: vec![(NodeId(2), 90)],
             in_quarantine: vec![(NodeId(2), 4)],
+            open_gateway: Some(OpenGateway::ByInfluxFile),
         }
     }
 
@@ -280,6 +303,7 @@ mod tests {
             memory: None,
             pending_bytes: Vec::new(),
             in_quarantine: Vec::new(),
+            open_gateway: None,
             ..report()
         };
         let first =
@@ -291,7 +315,7 @@ mod tests {
 
     #[test]
     fn a_member_that_does_not_count_its_quarantines_is_understood() {
-        let earlier = MemberReport { in_quarantine: Vec::new(), ..report() };
+        let earlier = MemberReport { in_quarantine: Vec::new(), open_gateway: None, ..report() };
         let lacking = postcard::to_allocvec(&(&earlier.lacking, &earlier.pending_bytes)).unwrap();
         let member = Member { lacking: lacking.into(), ..Member::answered(&earlier).unwrap() };
         assert_eq!(member.report(), Ok(earlier));

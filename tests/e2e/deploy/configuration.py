@@ -147,7 +147,9 @@ class Configuration(unittest.TestCase):
             self.process = None
             host.run("rm -r quorate")
             self.serve()
-            host.refuses("quorate restore saved", "auth-enabled = false")
+            # On another machine, the command has only an address and a certificate.
+            remote = "quorate restore saved --connect 127.0.0.1:7100 --certs quorate/admin"
+            host.refuses(remote, "auth-enabled = false", QUORATE_DIR=str(host.home / "elsewhere"))
             self.assertIn(f"INFLUXDB_HTTP_AUTH_ENABLED={value}", host.attempt("quorate restore saved").stderr)
             self.assertNotIn("home", host.run("quorate db ls"))
 
