@@ -46,6 +46,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ),
     ("node/queues/src/disk_watch/files.rs", "passes calls on"),
     ("node/queues/src/handoff/ledger.rs", "two slots that are written in turn, to need no room"),
+    ("node/queues/src/handoff/quarantine.rs", "an empty file, of which only the name counts"),
     (
         "node/queues/src/journal/bounds.rs",
         "a note with a checksum, which proves nothing if it is torn",

@@ -25,9 +25,9 @@ use serde::Serialize;
 use super::HandoffError;
 use super::ledger::{HintLedger, is_slot};
 use super::log::{HandoffLog, HandoffOutcome};
-use super::quarantine::{self, DIRECTORY as QUARANTINE, UNREADABLE_PREFIX};
+use super::quarantine::{self, DIRECTORY as QUARANTINE};
 use super::queue::{Cursor, HintQueue, HintSegment, QueueState};
-use crate::disk::{self, Disk, DiskFile, Open, is_full};
+use crate::disk::{Disk, DiskFile, Open, is_full};
 use crate::handoff_error::refused;
 use crate::losses::Owner;
 use crate::segment::header::{self, Header, Kind, Parsed};
@@ -192,8 +192,12 @@ impl HandoffLog {
         directory: &Path,
         report: &mut OpenReport,
     ) -> Result<(Vec<HintSegment>, u64), HandoffError> {
+        // A new segment must not get the number of one in quarantine, which it might replace there.
+        // The caller warns of a quarantine that cannot be read.
+        let kept = quarantine::unreadable(&*self.disk, directory).unwrap_or_default();
+        let mut next_number = kept.iter().max().map_or(1, |number| number.saturating_add(1));
+
         let mut segments: Vec<HintSegment> = Vec::new();
-        let mut next_number = 1;
         for entry in self.disk.read_directory(directory)? {
             let number = name::parse(&entry.name).filter(|_| !entry.directory);
             let Some(number) = number else {
@@ -213,18 +217,15 @@ impl HandoffLog {
                 {
                     let bytes = file.length()?;
                     let end = Reader::limit_of(bytes, &header);
-                    let segment = HintSegment { header, end, bytes, file: None, suspect: false };
-                    segments.push(segment);
+                    let suspect = quarantine::is_reserved(&*self.disk, directory, number);
+                    segments.push(HintSegment { header, end, bytes, file: None, suspect });
                 }
                 Parsed::Blank => self.disk.remove(&path)?,
                 Parsed::Newer(_) => {
                     report.unknown_files.push(format!("{target}/{}", entry.name));
                 }
                 Parsed::Header(_) | Parsed::Damaged => {
-                    let aside = directory.join(QUARANTINE);
-                    self.disk.create_directory(&aside)?;
-                    let name = format!("{UNREADABLE_PREFIX}{}", entry.name);
-                    disk::rename(&*self.disk, &path, &aside.join(name))?;
+                    quarantine::keep_unreadable(&*self.disk, directory, number)?;
                     report.unreadable_segments += 1;
                     self.losses.note(Owner::At(target), None, None);
                 }

@@ -116,10 +116,6 @@ impl QuarantineWriter {
         }
     }
 
-    pub(super) fn directory(&self) -> &Path {
-        &self.directory
-    }
-
     /// Adds hints, durably.
     pub(super) fn keep(&mut self, hints: &[Quarantined]) -> Result<(), FlushError> {
         self.open_file().map_err(failed)?;
@@ -242,28 +238,53 @@ pub(super) fn numbers(disk: &dyn Disk, queue: &Path) -> io::Result<Vec<u64>> {
     Ok(entries.iter().filter_map(|entry| name::parse(&entry.name)).collect())
 }
 
-/// The segments in a queue's quarantine that could not be read at all.
+/// The numbers of the segments in a queue's quarantine that could not be read at all.
 ///
 /// # Errors
 /// Any I/O error except a missing directory.
-pub(super) fn unreadable(disk: &dyn Disk, queue: &Path) -> io::Result<Vec<PathBuf>> {
-    let directory = queue.join(DIRECTORY);
-    let entries = match disk.read_directory(&directory) {
+pub(super) fn unreadable(disk: &dyn Disk, queue: &Path) -> io::Result<Vec<u64>> {
+    let entries = match disk.read_directory(&queue.join(DIRECTORY)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         other => other?,
     };
-    let is_ours = |name: &str| name.strip_prefix(UNREADABLE_PREFIX).and_then(name::parse).is_some();
-    let ours = entries.iter().filter(|entry| !entry.directory && is_ours(&entry.name));
-    Ok(ours.map(|entry| directory.join(&entry.name)).collect())
+    let files = entries.iter().filter(|entry| !entry.directory);
+    let names = files.filter_map(|entry| entry.name.strip_prefix(UNREADABLE_PREFIX));
+    Ok(names.filter_map(name::parse).collect())
 }
 
-/// Removes these files of a queue's quarantine, durably.
+fn unreadable_path(queue: &Path, number: u64) -> PathBuf {
+    queue.join(DIRECTORY).join(format!("{UNREADABLE_PREFIX}{}", name::of(number)))
+}
+
+/// Moves a segment of a queue into its quarantine, durably.
+pub(super) fn keep_unreadable(disk: &dyn Disk, queue: &Path, number: u64) -> io::Result<()> {
+    disk.create_directory(&queue.join(DIRECTORY))?;
+    disk::rename(disk, &queue.join(name::of(number)), &unreadable_path(queue, number))
+}
+
+/// Puts an empty file into the place that a segment will take in quarantine. That file tells a
+/// later process to keep the segment, even if its own reads succeed.
+pub(super) fn reserve(disk: &dyn Disk, queue: &Path, number: u64) -> io::Result<()> {
+    let directory = queue.join(DIRECTORY);
+    disk.create_directory(&directory)?;
+    disk.sync_directory(queue)?;
+    disk.open(&unreadable_path(queue, number), Open::Create)?;
+    disk.sync_directory(&directory)
+}
+
+/// Whether [`reserve`] was called for a segment.
+pub(super) fn is_reserved(disk: &dyn Disk, queue: &Path, number: u64) -> bool {
+    let file = disk.open(&unreadable_path(queue, number), Open::Read);
+    file.and_then(|file| file.length()).is_ok_and(|length| length == 0)
+}
+
+/// Removes the unreadable segments with these numbers from a queue's quarantine, durably.
 ///
 /// # Errors
 /// The first I/O error.
-pub(super) fn remove(disk: &dyn Disk, queue: &Path, files: &[PathBuf]) -> io::Result<()> {
-    files.iter().try_for_each(|file| disk.remove(file))?;
-    if files.is_empty() { Ok(()) } else { disk.sync_directory(&queue.join(DIRECTORY)) }
+pub(super) fn remove(disk: &dyn Disk, queue: &Path, numbers: &[u64]) -> io::Result<()> {
+    numbers.iter().try_for_each(|number| disk.remove(&unreadable_path(queue, *number)))?;
+    if numbers.is_empty() { Ok(()) } else { disk.sync_directory(&queue.join(DIRECTORY)) }
 }
 
 /// Reads a file from `at` on, until `each` returns false. Returns whether it reached the end. A

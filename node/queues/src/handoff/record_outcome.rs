@@ -17,7 +17,7 @@ use super::log::{HandoffLog, QueueWriter};
 use super::outcome::{QuarantineReason, Terminal};
 use super::quarantine::{self, Quarantined};
 use super::queue::{HintSegment, RecordLocation};
-use crate::disk::{self, Disk, Open};
+use crate::disk::{Disk, Open};
 use crate::handoff_error::refused;
 use crate::losses::Owner;
 use crate::segment::{Found, Reader, header, trailer};
@@ -142,6 +142,12 @@ impl HandoffLog {
                     reason,
                     bytes,
                 });
+            }
+
+            // Only the segment has the bytes of these hints, and it may stay in the queue beyond a
+            // restart.
+            if tail.queue.state().segment(one.number).is_some_and(|segment| segment.suspect) {
+                quarantine::reserve(&*disk, &tail.queue.directory, one.number)?;
             }
         }
 
@@ -286,18 +292,11 @@ impl QueueWriter {
 
     /// Removes a segment file, or moves it to the quarantine if reads of it have failed.
     fn remove(&self, disk: &dyn Disk, segment: &HintSegment) -> io::Result<()> {
-        let path = self.queue.path(segment.header.number);
+        let number = segment.header.number;
         if segment.suspect {
-            let directory = self.quarantine.directory();
-            disk.create_directory(directory)?;
-            let file = path.file_name().unwrap_or_default().to_string_lossy();
-            return disk::rename(
-                disk,
-                &path,
-                &directory.join(format!("{}{file}", quarantine::UNREADABLE_PREFIX)),
-            );
+            return quarantine::keep_unreadable(disk, &self.queue.directory, number);
         }
-        disk.remove(&path)?;
+        disk.remove(&self.queue.path(number))?;
         disk.sync_directory(&self.queue.directory)
     }
 

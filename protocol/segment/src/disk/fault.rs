@@ -4,6 +4,7 @@
 //! the fault happened. Faults can be limited to paths that contain a given string.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -22,6 +23,8 @@ pub struct Injected {
     pub full: u64,
     /// Operations refused after the planned stop.
     pub stopped: u64,
+    /// Reads that failed.
+    pub reads: u64,
 }
 
 #[derive(Debug, Default)]
@@ -29,6 +32,9 @@ struct FaultPlan {
     only: Option<String>,
     syncs_until_failure: Option<u64>,
     writes_until_failure: Option<(u64, usize)>,
+    /// The values of `reads` at which a read fails.
+    failing_reads: Range<u64>,
+    reads: u64,
     room: Option<u64>,
     operations_until_stop: Option<u64>,
     operations: u64,
@@ -80,6 +86,15 @@ impl FaultPlan {
                 self.injected.syncs += 1;
                 return Err(failed("sync"));
             }
+        }
+        Ok(())
+    }
+
+    fn read(&mut self) -> io::Result<()> {
+        self.reads += 1;
+        if self.failing_reads.contains(&self.reads) {
+            self.injected.reads += 1;
+            return Err(failed("read"));
         }
         Ok(())
     }
@@ -141,6 +156,13 @@ impl FaultDisk {
     /// The `nth` write from now (1 is the next) writes `kept` bytes, then fails with an I/O error.
     pub fn fail_write(&self, nth: u64, kept: usize) {
         self.plan.locked().writes_until_failure = Some((nth, kept));
+    }
+
+    /// The `nth` read from now (1 is the next) is the first of `count` that fail with an I/O error.
+    pub fn fail_reads(&self, nth: u64, count: u64) {
+        let mut plan = self.plan.locked();
+        let first = plan.reads + nth;
+        plan.failing_reads = first..first + count;
     }
 
     /// After `bytes` more written bytes the disk is full; `None` gives the room back.
@@ -231,6 +253,9 @@ impl DiskFile for FaultFile {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.planned {
+            self.plan.locked().read()?;
+        }
         self.inner.read_at(offset, buffer)
     }
 
@@ -284,12 +309,15 @@ mod tests {
         disk.fail_write(1, 1);
         file.write_at(6, b"xy").unwrap_err();
         assert_eq!(memory.content(path).unwrap(), b"123456x");
+        disk.fail_reads(2, 2);
+        let reads = [(); 4].map(|()| file.read_at(0, &mut [0]).is_ok());
+        assert_eq!(reads, [true, false, false, true]);
         disk.stop_after(1);
         file.write_at(0, b"A").unwrap();
         file.write_at(0, b"BCDE").unwrap_err();
         file.write_at(0, b"BCDE").unwrap_err();
         assert_eq!(memory.content(path).unwrap(), b"BC3456x");
-        let expected = Injected { syncs: 1, writes: 1, full: 2, stopped: 2 };
+        let expected = Injected { syncs: 1, writes: 1, full: 2, stopped: 2, reads: 2 };
         assert_eq!(disk.injected(), expected);
     }
 }

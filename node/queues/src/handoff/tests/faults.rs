@@ -1,6 +1,7 @@
 //! Crashes at every point, damaged files, and disks that fail or are full.
 
 use super::*;
+use crate::handoff::log::HandoffRequest;
 
 /// What one run of the crash test was told.
 #[derive(Default)]
@@ -163,6 +164,104 @@ async fn damage_under_a_running_queue_is_quarantined_when_it_is_read() {
     assert_eq!((stats(&again).pending, stats(&again).quarantined), (0, lost));
     let kept = again.quarantined(TARGET).unwrap();
     assert!(kept.iter().any(|hint| hint.bytes.windows(4).any(|bytes| bytes == [0xff; 4])));
+}
+
+/// Hands out all hints that can be read, and repeats the calls that fail.
+async fn take_readable(handoff: &Handoff) -> Vec<u64> {
+    let mut sequences = Vec::new();
+    loop {
+        let Ok(records) = handoff.peek(TARGET, 7, 200).await else { continue };
+        if records.is_empty() {
+            return sequences;
+        }
+        sequences.extend(records.iter().map(|record| record.sequence.0));
+    }
+}
+
+/// Delivers the last hints of the queue, and has all of its segments removed.
+async fn finish(handoff: &Handoff, disk: &MemoryDisk, rest: &[u64]) {
+    deliver(handoff, rest).await;
+    handoff.submit(HandoffRequest::Tidy, 0).await.unwrap();
+    assert!(segments(disk).is_empty());
+}
+
+/// A file that has these bytes, and their offset in it.
+fn find_bytes(disk: &MemoryDisk, wanted: &[u8]) -> Option<(PathBuf, usize)> {
+    disk.paths().into_iter().find_map(|path| {
+        let offset =
+            disk.content(&path)?.windows(wanted.len()).position(|found| found == wanted)?;
+        Some((path, offset))
+    })
+}
+
+#[tokio::test]
+async fn the_bytes_of_a_hint_that_cannot_be_read_stay_on_the_disk() {
+    const DAMAGED: u64 = 3;
+    const REMAINS: &[u8] = b"the remains of a hint";
+
+    // A reader gives a segment up after three failures, and a copy of damaged bytes after one.
+    for (failures, restarts) in [(1, false), (1, true), (3, false), (3, true)] {
+        for nth in 1.. {
+            let mut memory = MemoryDisk::new();
+            let disk = FaultDisk::new(Arc::new(memory.clone()));
+            let (mut handoff, _) = open_with(Arc::new(disk.clone()), config());
+            fill(&handoff, 1..=20).await;
+            let (path, offset) = find_bytes(&memory, &batch(DAMAGED)).unwrap();
+            let file = memory.open(&path, Open::Existing).unwrap();
+            file.write_at(offset as u64, REMAINS).unwrap();
+            file.sync_data().unwrap();
+
+            disk.fail_reads(nth, failures);
+            let mut readable = take_readable(&handoff).await;
+            if restarts {
+                memory = memory.crash(Keep::Synced);
+                handoff = open(&memory);
+                readable = take_all(&handoff).await;
+            }
+            finish(&handoff, &memory, &readable).await;
+
+            let case = format!("{failures} failures from read {nth} on, restarts: {restarts}");
+            for sequence in (1..=20).filter(|sequence| !readable.contains(sequence)) {
+                let bytes = if sequence == DAMAGED { REMAINS.into() } else { batch(sequence) };
+                assert!(find_bytes(&memory, &bytes).is_some(), "hint {sequence}, {case}");
+            }
+            if disk.injected().reads == 0 {
+                assert!(nth > 3, "there were too few reads to mean anything: {case}");
+                break;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_unreadable_segment_does_not_replace_an_earlier_one_in_quarantine() {
+    let memory = MemoryDisk::new();
+    for sequence in 1..=2 {
+        let disk = FaultDisk::new(Arc::new(memory.clone()));
+        let (handoff, _) = open_with(Arc::new(disk.clone()), config());
+        fill(&handoff, sequence..=sequence).await;
+        disk.fail_reads(1, 3);
+        assert!(take_readable(&handoff).await.is_empty());
+        finish(&handoff, &memory, &[]).await;
+    }
+
+    for sequence in 1..=2 {
+        assert!(find_bytes(&memory, &batch(sequence)).is_some(), "hint {sequence}");
+    }
+}
+
+#[tokio::test]
+async fn a_power_cut_does_not_turn_the_delivered_hints_of_a_removed_segment_into_lost_ones() {
+    let disk = MemoryDisk::new();
+    let handoff = open(&disk);
+    fill(&handoff, 1..=20).await;
+    take_all(&handoff).await;
+    deliver(&handoff, &up_to(19)).await;
+    assert!(!segments(&disk).contains(&segment(1)));
+
+    let again = open(&disk.crash(Keep::Synced));
+    assert_eq!(take_all(&again).await, [20]);
+    assert_eq!(stats(&again).quarantined, 0);
 }
 
 #[tokio::test]
