@@ -231,16 +231,22 @@ impl Table {
             return Ok(Entries(Cursor::Raw(self.raw.range(txn, range)?)));
         };
 
-        let mut place = tree.seek(&|other| match range.0 {
+        let (start, end) = *range;
+        let mut place = tree.seek(&|other| match start {
             Bound::Included(from) | Bound::Excluded(from) => other <= from,
             Bound::Unbounded => false,
         })?;
-        if let (Some(place), Bound::Included(from)) = (&mut place, range.0)
+
+        // The search has passed the entry at the start of the range, which an inclusive one needs.
+        if let Some(place) = &mut place
+            && let Bound::Included(from) = start
             && place.follows(from)
         {
             place.at -= 1;
         }
-        Ok(Entries(Cursor::Checked { tree, place, end: range.1.map(<[u8]>::to_vec) }))
+
+        let end = end.map(<[u8]>::to_vec);
+        Ok(Entries(Cursor::Checked { tree, place, end }))
     }
 }
 

@@ -205,7 +205,8 @@ impl OverlapCursor {
         while let Some(times) =
             from.and_then(|from| times_of(old, series, from..=self.run.max_time))
         {
-            let (first, mut last) = (*times.start(), *times.end());
+            let first = *times.start();
+            let mut last = *times.end();
             if !self.covered.contains(&(series, first)) {
                 self.seek(shard, series, times)?;
             }

@@ -1,9 +1,12 @@
 //! During a long compaction, small merges keep every shard below the number of runs at which folds
 //! wait.
 
-use std::sync::{
-    Arc, Mutex,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    path::Path,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use quorate_protocol::id::ShardId;
@@ -144,16 +147,22 @@ fn small_runs_are_merged_during_a_dense_pass_of_another_shard() {
     busy.assert_kept_up(OTHER);
 }
 
-#[test]
-fn a_dense_pass_of_low_priority_leaves_the_merges_of_other_shards_to_other_threads() {
-    let dir = scratch();
-    let store = open(config(), dir.path());
+/// A store with one run in [`SHARD`], and so many in [`OTHER`] that its merges are behind.
+fn with_backlog(root: &Path) -> (ShardStore, Journal) {
+    let store = open(config(), root);
     let mut journal = Journal::default();
     for shard in std::iter::repeat_n(OTHER, MAX_RUNS).chain([SHARD]) {
         let time = journal.records.len() as i64;
         journal.append(&store, shard, batch(shard, 1, &[cell(1, time, 0, 1)]));
         fold(&store, shard).unwrap();
     }
+    (store, journal)
+}
+
+#[test]
+fn a_dense_pass_of_low_priority_leaves_the_merges_of_other_shards_to_other_threads() {
+    let dir = scratch();
+    let (store, _) = with_backlog(dir.path());
 
     assert!(store.inner.densify(&store.inner.slot(SHARD).unwrap(), 0, 1).unwrap());
     assert_eq!(runs(&store, OTHER), MAX_RUNS);
@@ -162,13 +171,7 @@ fn a_dense_pass_of_low_priority_leaves_the_merges_of_other_shards_to_other_threa
 #[test]
 fn damage_that_a_small_merge_finds_stops_its_shard_and_not_the_long_compaction() {
     let dir = scratch();
-    let store = open(config(), dir.path());
-    let mut journal = Journal::default();
-    for shard in std::iter::repeat_n(OTHER, MAX_RUNS).chain([SHARD]) {
-        let time = journal.records.len() as i64;
-        journal.append(&store, shard, batch(shard, 1, &[cell(1, time, 0, 1)]));
-        fold(&store, shard).unwrap();
-    }
+    let (store, journal) = with_backlog(dir.path());
     let other = store.inner.open.pin(OTHER).unwrap().unwrap();
     let run = other.state().unwrap().runs[0].id;
     let lose_block = other.env.write(|txn, tables| {
