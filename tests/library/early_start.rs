@@ -65,6 +65,25 @@ fn a_spool_that_starts_in_an_outage_waits_once_and_creates_its_database_later() 
 }
 
 #[test]
+fn a_spool_that_is_closed_before_it_has_reached_a_node_keeps_its_points() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 3514).await;
+        let builder = Client::builder().seeds(cluster.seeds()).env(cluster.client_env());
+        cluster.stop(NodeId(1)).await;
+        let client = builder.credentials(cluster.client_credentials("app")).connect_lazy().unwrap();
+        let spool = Spool::at("/spool").files(Arc::new(MemoryDisk::new()), Executor::Inline);
+
+        let writer = client.spooled_writer("db", spool.clone()).unwrap();
+        spool_points(&writer, 1).await;
+        sleep(Duration::from_secs(5)).await;
+        writer.close().await;
+
+        assert_eq!(client.spooled_writer("db", spool).unwrap().spool().points, 50);
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn a_spool_waits_once_for_a_cluster_without_a_leader() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 3512).await;

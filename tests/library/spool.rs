@@ -14,7 +14,12 @@ use quorate_node::{
     disk::{FaultDisk, Keep, MemoryDisk},
     executor::Executor,
 };
-use quorate_protocol::{code::Code, id::NodeId};
+use quorate_protocol::{
+    change::{Change, PolicySpec},
+    code::Code,
+    id::{FieldId, NodeId},
+    restore::{RestoreStep, Unfinished},
+};
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
     history::Ledger,
@@ -222,6 +227,32 @@ fn what_is_refused_for_good_is_kept_aside_and_holds_up_nothing() {
         // A push of such a point now fails at once.
         let refused = writer.write(&fresh(99)).await.unwrap_err();
         assert_eq!((refused.code, refused.retryable()), (Code::TypeConflict, false));
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn points_for_a_database_that_is_being_restored_stay_in_the_spool() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 907).await;
+        let client = cluster.client().await;
+        let policy =
+            PolicySpec { name: "default".into(), duration: 0, group_duration: 0, replication: 1 };
+        let step = RestoreStep::Begin {
+            name: "db".into(),
+            origin: 7,
+            default_policy: policy.name.clone(),
+            policies: vec![policy],
+            next_field: FieldId(1),
+        };
+        client.change(Change::Restore { step }).await.unwrap();
+
+        let database = Unfinished { name: "db", origin: 7 }.working_name();
+        assert!(client.map().database_named(&database).is_some());
+        let writer = client.spooled_writer(&database, spool(&MemoryDisk::new())).unwrap();
+        push_spooled(&writer, &Ledger::new(), &sample(1, 0)).await;
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!((writer.spool().points, writer.spool().refused), (1, 0));
         cluster.finish().await;
     });
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_client::{Client, WriteOptions};
 use quorate_protocol::{consistency::Level, id::NodeId};
 use quorate_tests::harness::{
-    cluster::Cluster,
+    cluster::{Cluster, Plan},
     disk::Keep,
     history::Ledger,
     limit::{real, simulated},
@@ -91,7 +91,9 @@ fn the_newest_survivor_goes_on_and_the_lost_nodes_join_it_with_their_data() {
 #[test]
 fn an_old_majority_that_comes_back_by_itself_ends_when_it_meets_the_new_cluster() {
     simulated(async {
-        let mut cluster = Cluster::simulated(3, 671).await;
+        // The nodes look for dropped shards before they have written the lost ones again.
+        let plan = Plan::of(3).configured(|_, config| config.housekeeping_s = 1);
+        let mut cluster = Cluster::simulated_with(plan, 671).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
         let ledger = Ledger::new();
@@ -129,6 +131,10 @@ fn an_old_majority_that_comes_back_by_itself_ends_when_it_meets_the_new_cluster(
         })
         .await;
         late.check(&exports(&client, "late", &ids).await).assert_whole();
+
+        // A hint for a shard of that database might have been the only copy of its point.
+        let hints = wait_drained(&client, &ids).await;
+        assert_eq!((hints.quarantined, hints.discarded), (20, 0), "{hints:?}");
         cluster.finish().await;
     });
 }

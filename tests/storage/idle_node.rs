@@ -71,6 +71,32 @@ fn an_idle_node_gives_the_room_of_its_journal_back_and_takes_it_again() {
 }
 
 #[test]
+fn the_log_of_anti_entropy_is_saved_before_the_journal_gives_its_records_up() {
+    simulated(async {
+        let plan = Plan::of(1).configured(|_, config| {
+            config.journal.idle_trim_ms = IDLE.as_millis() as u64;
+            config.shard.fold_age_ms = 50;
+        });
+        let mut cluster = Cluster::simulated_with(plan, 415).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let memory = cluster.memory(ONE);
+        let path = memory.paths().into_iter().find(|path| path.ends_with("compared")).unwrap();
+
+        // The first write creates the shard, which may cause a save for other reasons.
+        for n in 0..2 {
+            let before = memory.content(&path);
+            let options = WriteOptions::default();
+            write(&client, "db", &[sample(0, n)], &options, &Ledger::new()).await.unwrap();
+            sleep(2 * IDLE).await;
+            assert_eq!(records(&cluster), 0);
+            assert_ne!(memory.content(&path), before, "write {n}");
+        }
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn the_journal_keeps_the_records_that_are_not_folded() {
     simulated(async {
         let plan = Plan::of(1).configured(|_, config| {
@@ -83,13 +109,15 @@ fn the_journal_keeps_the_records_that_are_not_folded() {
         let client = cluster.client().await;
         create_database(&client, "db", 1).await;
         let options = WriteOptions::default();
-        write(&client, "db", &[sample(0, 0)], &options, &Ledger::new()).await.unwrap();
+        for n in 0..3 {
+            write(&client, "db", &[sample(0, n)], &options, &Ledger::new()).await.unwrap();
+        }
 
         // Without a file, a shard has its rows only in the journal.
         sleep(2 * IDLE).await;
         let shard = client.map().shards().next().unwrap().shard.id;
         assert!(!cluster.data(ONE).join(format!("shards/{shard}/data.mdb")).exists());
-        assert!(records(&cluster) > 0);
+        assert!(records(&cluster) >= 3);
         cluster.finish().await;
     });
 }

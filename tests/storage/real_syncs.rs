@@ -65,6 +65,27 @@ fn traced(cluster: &Processes, name: &str) -> (Command, PathBuf) {
     (command, file)
 }
 
+/// A new node under `strace`, and the file of its trace.
+async fn traced_node(config: &str) -> (Processes, PathBuf) {
+    let mut cluster = Processes::start_with(BINARY, 1, config).await;
+    cluster.kill(ONE).await;
+    fs::remove_dir_all(cluster.data(ONE)).unwrap();
+    let _ = fs::remove_file(cluster.pki().join("n1/cluster.json"));
+    let file = cluster.root().join("node.trace");
+    cluster.restart_under(ONE, &wrapper(&file)).await;
+    (cluster, file)
+}
+
+/// Runs a command of the operator under `strace`. The operator's certificate must exist.
+async fn traced_quorate(cluster: &Processes, name: &str, args: &[&str]) -> Trace {
+    let (mut command, file) = traced(cluster, name);
+    command.arg(BINARY).args(args).env("QUORATE_CONNECT", cluster.addr(ONE));
+    command.env("QUORATE_CERTS", cluster.pki().join("operator"));
+    let output = command.output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    Trace::read(&file)
+}
+
 #[test]
 fn a_node_syncs_its_metadata_journal_shards_hints_and_marks() {
     if !strace() {
@@ -72,12 +93,7 @@ fn a_node_syncs_its_metadata_journal_shards_hints_and_marks() {
     }
 
     real(async {
-        let mut cluster = Processes::start_with(BINARY, 1, CONFIG).await;
-        cluster.kill(ONE).await;
-        fs::remove_dir_all(cluster.data(ONE)).unwrap();
-        let _ = fs::remove_file(cluster.pki().join("n1/cluster.json"));
-        let file = cluster.root().join("node.trace");
-        cluster.restart_under(ONE, &wrapper(&file)).await;
+        let (mut cluster, file) = traced_node(CONFIG).await;
         let client = cluster.client().await;
 
         // While the node is alone, it cannot answer without its own copy of the Raft log.
@@ -123,6 +139,61 @@ fn a_node_syncs_its_metadata_journal_shards_hints_and_marks() {
         for path in ["data-n1/identity.json", "data-n1/meta/data.mdb", &shard_file, &format_file] {
             trace.assert_drafted(Path::new(path), folded);
             trace.assert_named(Path::new(path), folded);
+        }
+    });
+}
+
+#[test]
+fn a_dense_pass_syncs_its_file_before_that_replaces_the_old_one() {
+    if !strace() {
+        return;
+    }
+
+    real(async {
+        let config = format!("housekeeping_s = 1\n{CONFIG}dense_idle_ms = 50\n");
+        let (mut cluster, file) = traced_node(&config).await;
+        let client = cluster.client().await;
+        create_database(&client, DATABASE, 1).await;
+        put(&client, point("in a finished shard", 0)).await;
+        let shard = client.map().shards().next().unwrap().shard.id;
+        client.close().await;
+
+        wait_until("the removal of the old file", async || {
+            fs::read_to_string(&file).unwrap().contains("dense.new/old.mdb")
+        })
+        .await;
+        let replaced = now();
+        cluster.kill(ONE).await;
+
+        let trace = Trace::read(&file);
+        let path = PathBuf::from(format!("data-n1/shards/{shard}/data.mdb"));
+        trace.assert_drafted(&path, replaced);
+        trace.assert_named(&path, replaced);
+    });
+}
+
+#[test]
+fn a_rewrite_syncs_the_saved_values_before_its_state_refers_to_them() {
+    if !strace() {
+        return;
+    }
+
+    real(async {
+        let cluster = Processes::start(BINARY, 1).await;
+        let client = cluster.client().await;
+        create_database(&client, DATABASE, 1).await;
+        put(&client, point("old", 0)).await;
+        client.close().await;
+        // This issues the operator's certificate.
+        assert_eq!(cluster.quorate(&["db", "ls"]).await.code, Some(0));
+
+        let save_in = format!("--save-in={}/saved", cluster.root().display());
+        let args = ["rewrite", DATABASE, "--measurement=m", "--set-tag=k=v", "--yes", &save_in];
+        let trace = traced_quorate(&cluster, "rewrite", &args).await;
+
+        let begun = trace.first_named_at(Path::new("saved/mend-1/state.json"));
+        for name in ["before", "after", "replaced"] {
+            trace.assert_stored(&format!("saved/mend-1/{name}.lp.zst"), "", 0.0, begun);
         }
     });
 }
@@ -175,14 +246,6 @@ fn a_backup_syncs_its_files_before_their_manifest_and_prunes_them_after_it() {
 
         let backup = cluster.root().join("nightly/backup");
         let backup = backup.to_str().unwrap();
-        let run = async |name: &str, args: &[&str]| {
-            let (mut command, file) = traced(&cluster, name);
-            command.args([BINARY, "backup"]).args(args).env("QUORATE_CONNECT", cluster.addr(ONE));
-            let output = command.env("QUORATE_CERTS", cluster.pki().join("operator")).output();
-            let output = output.await.unwrap();
-            assert!(output.status.success(), "{output:?}");
-            Trace::read(&file)
-        };
         let data = Path::new("nightly/backup/data");
         let snapshots = Path::new("nightly/backup/snapshots");
         let files_in = |directory: &Path| -> Vec<PathBuf> {
@@ -190,7 +253,7 @@ fn a_backup_syncs_its_files_before_their_manifest_and_prunes_them_after_it() {
             entries.map(|entry| directory.join(entry.unwrap().file_name())).collect()
         };
 
-        let trace = run("first", &[backup]).await;
+        let trace = traced_quorate(&cluster, "first", &["backup", backup]).await;
         let manifest = &files_in(snapshots)[0];
         trace.assert_drafted(manifest, now());
         trace.assert_named(manifest, now());
@@ -203,8 +266,8 @@ fn a_backup_syncs_its_files_before_their_manifest_and_prunes_them_after_it() {
 
         // A manifest that returned after a power cut would lack its files.
         put(&client, point("second", 0)).await;
-        run("second", &[backup]).await;
-        run("prune", &["prune", backup, "--keep", "1"])
+        traced_quorate(&cluster, "second", &["backup", backup]).await;
+        traced_quorate(&cluster, "prune", &["backup", "prune", backup, "--keep", "1"])
             .await
             .assert_removed_in_order(snapshots, data);
         client.close().await;

@@ -6,19 +6,22 @@ use std::time::Duration;
 use quorate_client::{
     Client, Lacking, NotConverged, Receipt, WriteOptions,
     receipt::{CopyState, PartReceipt},
+    write::Step,
 };
 use quorate_protocol::{
     change::Change,
     consistency::Level,
     id::NodeId,
     message::{HintAction, HintsDo},
+    point::Point,
 };
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, client_host, host},
+    disk::JOURNAL,
     history::Ledger,
     limit::simulated,
     load::{large, sample, write},
-    observe::{TIME_LIMIT, create_database, exports, queues, wait_healthy},
+    observe::{TIME_LIMIT, create_database, export, exports, queues, wait_healthy, wait_until},
     shard::no_room,
 };
 use tokio::time::{Instant, sleep};
@@ -38,11 +41,11 @@ async fn start(plan: Plan, seed: u64, ledger: &Ledger) -> (Cluster, Client) {
     (cluster, client)
 }
 
-/// Lets the hint queues of a node fail with errors of the disk, which may pass, so that a client
-/// keeps trying.
-async fn break_hint_queues(cluster: &mut Cluster, client: &Client, node: NodeId) {
+/// Lets the files of a node whose paths contain `part` fail with errors of the disk. Those may
+/// pass, so a client keeps trying.
+async fn break_files(cluster: &mut Cluster, client: &Client, node: NodeId, part: &str) {
     // The fault spares only the files that are opened after it was limited to a directory.
-    cluster.disk(node).only("handoff");
+    cluster.disk(node).only(part);
     cluster.stop(node).await;
     cluster.restart(node).await;
     wait_healthy(client, &cluster.ids()).await;
@@ -222,11 +225,121 @@ fn a_repair_mark_is_no_copy() {
     });
 }
 
+/// Whether the copy for node three has taken such a step. The write must have a history.
+fn has_step(receipt: &Receipt, is_wanted: impl Fn(&Step) -> bool) -> bool {
+    let entries = receipt.history.as_ref().unwrap().entries();
+    entries.iter().any(|entry| entry.owner == Some(THREE) && is_wanted(&entry.step))
+}
+
+#[track_caller]
+fn assert_hinted(receipt: &Receipt) {
+    let is_hinted = has_step(receipt, |step| matches!(step, Step::Hinted { .. }));
+    assert!(is_hinted, "{}", receipt.history.as_ref().unwrap());
+}
+
 #[test]
-fn a_copy_that_was_refused_for_good_is_told_at_once() {
+fn a_copy_gets_a_hint_if_no_node_can_store_its_mark() {
+    // A mark is due for a busy owner, and for one that is down if the holder's queue is full.
+    for is_down in [false, true] {
+        simulated(async move {
+            let ledger = Ledger::new();
+            let plan = Plan::of(3).configured(|node, config| match node {
+                ONE => config.handoff.max_bytes = 1,
+                THREE => no_room(config),
+                _ => {}
+            });
+            let (mut cluster, client) = start(plan, 711, &ledger).await;
+            for node in [ONE, TWO] {
+                break_files(&mut cluster, &client, node, "handoff/marks").await;
+            }
+            if is_down {
+                cluster.stop(THREE).await;
+                cluster.wait_up(&client, &[ONE, TWO]).await;
+            }
+
+            let timeout = Duration::from_millis(500);
+            let options = WriteOptions { timeout, ..WriteOptions::default().with_history() };
+            for n in 0.. {
+                assert!(n < 200, "no mark was due");
+                let points = [large(n, 2 << 10)];
+                let receipt = write(&client, "db", &points, &options, &ledger).await.unwrap();
+                assert!(client.settle(TIME_LIMIT).await);
+                if has_step(&receipt, |step| *step == Step::MarkAsked) {
+                    assert_hinted(&receipt);
+                    break;
+                }
+            }
+            cluster.finish().await;
+        });
+    }
+}
+
+#[test]
+fn no_mark_replaces_a_hint_while_no_owner_has_the_points() {
     simulated(async {
         let ledger = Ledger::new();
         let plan = Plan::of(3).configured(|node, config| {
+            if node == ONE {
+                config.handoff.max_bytes = 1;
+            }
+        });
+        let (mut cluster, client) = start(plan, 712, &ledger).await;
+        for node in [ONE, TWO] {
+            cluster.disk(node).only(JOURNAL);
+            cluster.stop(node).await;
+            cluster.restart(node).await;
+            wait_healthy(&client, &cluster.ids()).await;
+        }
+        cluster.stop(THREE).await;
+        cluster.wait_up(&client, &[ONE, TWO]).await;
+
+        // Both live owners refuse their copies, but could store a mark.
+        for node in [ONE, TWO] {
+            cluster.disk(node).set_room(Some(0));
+        }
+        let options = WriteOptions { hint_copies: 2, ..WriteOptions::at(Level::Any) };
+        let options = WriteOptions { timeout: Duration::from_secs(1), ..options.with_history() };
+        let error = write(&client, "db", &[sample(1, 0)], &options, &ledger).await.unwrap_err();
+        sleep(Duration::from_secs(5)).await;
+
+        let receipt = &error.receipt;
+        let history = receipt.history.as_ref().unwrap();
+        let is_full = |step: &Step| matches!(step, Step::HintRefused { holder: ONE, .. });
+        assert!(has_step(receipt, is_full), "{history}");
+        assert!(!has_step(receipt, |step| *step == Step::MarkAsked), "{history}");
+        assert_hinted(receipt);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn an_owner_that_finds_a_point_too_far_in_the_future_gets_a_hint() {
+    simulated(async {
+        let ledger = Ledger::new();
+        let plan = Plan::of(3).configured(|node, config| {
+            if node == THREE {
+                config.future_limit_s = 5;
+            }
+        });
+        let (cluster, client) = start(plan, 713, &ledger).await;
+        let soon = client.env().clock.wall_ns().cast_signed() + 60_000_000_000;
+        let points = [Point::builder("m").field("v", 1_i64).at(soon).unwrap()];
+        let options = WriteOptions::default().with_history();
+        let receipt = write(&client, "db", &points, &options, &ledger).await.unwrap();
+
+        assert_eq!(ask(&client, &receipt, 60).await.0, Ok(()));
+        assert_hinted(&receipt);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_copy_that_was_refused_for_good_is_told_at_once_and_marked_for_repair() {
+    simulated(async {
+        let ledger = Ledger::new();
+        let plan = Plan::of(3).configured(|node, config| {
+            // Only a mark can bring the node what it lacks.
+            config.compare_s = 0;
             if node == THREE {
                 config.shard.max_series_per_database = 1;
             }
@@ -237,6 +350,11 @@ fn a_copy_that_was_refused_for_good_is_told_at_once() {
         let receipt = write(&client, "db", &[sample(1, 0)], &quorum, &ledger).await.unwrap();
         assert!(client.settle(TIME_LIMIT).await);
         lacks(&client, &receipt, Lacking::Refused).await;
+
+        wait_until("the repair", async || {
+            export(&client, "db", Some(THREE)).await.is_ok_and(|text| text.lines().count() == 2)
+        })
+        .await;
         cluster.finish().await;
     });
 }
@@ -246,8 +364,8 @@ fn what_the_client_has_given_up_is_told_at_once_and_not_before() {
     simulated(async {
         let ledger = Ledger::new();
         let (mut cluster, client) = start(Plan::of(3), 706, &ledger).await;
-        break_hint_queues(&mut cluster, &client, ONE).await;
-        break_hint_queues(&mut cluster, &client, TWO).await;
+        break_files(&mut cluster, &client, ONE, "handoff").await;
+        break_files(&mut cluster, &client, TWO, "handoff").await;
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         let options = WriteOptions { timeout: Duration::from_secs(1), ..WriteOptions::default() };
@@ -265,6 +383,7 @@ fn what_the_client_has_given_up_is_told_at_once_and_not_before() {
         let receipt = write(&other, "db", &[sample(1, 1)], &options, &ledger).await.unwrap();
         other.close().await;
         lacks(&client, &receipt, Lacking::Abandoned).await;
+        assert!(!client.close().await, "the first client has given a copy up too");
         cluster.finish().await;
     });
 }
@@ -275,7 +394,7 @@ fn a_hint_that_was_lost_does_not_pass_for_all_of_them_while_another_is_being_pla
     simulated(async {
         let ledger = Ledger::new();
         let (mut cluster, client) = start(Plan::of(3), 707, &ledger).await;
-        break_hint_queues(&mut cluster, &client, TWO).await;
+        break_files(&mut cluster, &client, TWO, "handoff").await;
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         let options = WriteOptions { hint_copies: 2, ..WriteOptions::default() };

@@ -7,12 +7,12 @@ use quorate_influxql::field_condition;
 use quorate_loader::mend::{Choices, Job, Mend, OnConflict, Roots, Scale};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
-    cluster::Plan,
+    cluster::{Plan, host},
     limit::simulated,
     observe::wait_drained,
     ql::{put, ql},
 };
-use tokio::time::sleep;
+use tokio::{sync::Notify, time::sleep};
 
 use super::{Scene, complete, delete_where, on_one_node, rewrite, stops, to_n, undoes_to};
 
@@ -142,6 +142,38 @@ fn a_change_of_the_source_stops_its_deletion() {
             "just written m v=2",
         );
         undoes_to(scene, "m v=9 1\nm v=2 2\nm v=9 3\nm v=1 4\nm v=9 5\n").await;
+    });
+}
+
+#[test]
+fn an_old_value_stays_if_its_new_value_cannot_be_read_back() {
+    simulated(async {
+        let (mut cluster, scene) = Scene::start(Plan::of(1), 1).await;
+        let mending_host = cluster.last_client_host();
+        let other = cluster.client().await;
+        scene.put("m v=1 1\nm v=2 2").await;
+
+        // The network holds the read back until another client has overwritten a new value.
+        let net = cluster.net();
+        let is_written = Notify::new();
+        let progress = |step: &str, _, _| {
+            if step == "verifying" {
+                net.partition(mending_host, host(NodeId(1)));
+                is_written.notify_one();
+            }
+        };
+        let overwrite = async {
+            is_written.notified().await;
+            put(&other, "a", "n v=7 2").await.unwrap();
+            net.heal_all();
+        };
+
+        let job = to_n();
+        let (ended, ()) =
+            tokio::join!(scene.watched(&job, Choices::default(), &progress), overwrite);
+        stops(ended, "could not be read back");
+        assert_eq!(scene.lines("a").await, "m v=1 1\nm v=2 2\nn v=1 1\nn v=7 2\n");
+        cluster.finish().await;
     });
 }
 

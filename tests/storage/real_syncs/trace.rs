@@ -130,6 +130,14 @@ impl Trace {
         self.naming(path, f64::INFINITY).begun
     }
 
+    /// As [`Self::named_at`], for the first of several files that a rename has given this path.
+    pub(super) fn first_named_at(&self, path: &Path) -> f64 {
+        let mut renames =
+            self.0.iter().filter(|event| matches!(event.action, Action::RenameFrom(_)));
+        let first = renames.find(|event| event.path == path);
+        first.unwrap_or_else(|| panic!("no file was renamed to {path:?}")).begun
+    }
+
     /// Checks that the removals in the directory `first` are durable before the first removal in
     /// the directory `then`.
     pub(super) fn assert_removed_in_order(&self, first: &Path, then: &Path) {

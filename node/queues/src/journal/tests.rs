@@ -130,6 +130,16 @@ async fn what_a_failed_sync_left_to_the_cache_is_durable_after_a_restart() {
 }
 
 #[tokio::test]
+async fn a_start_keeps_the_segments_that_have_a_single_record() {
+    let disk = MemoryDisk::new();
+    for index in 1..=4 {
+        let opened = open(&disk);
+        assert_eq!(sequences(&opened.records), up_to(index - 1));
+        append(&opened.journal, index).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn restarts_without_writes_keep_the_sequence_and_add_no_files() {
     let disk = MemoryDisk::new();
     append(&open(&disk).journal, 1).await.unwrap();

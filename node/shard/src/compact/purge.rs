@@ -38,7 +38,7 @@ use crate::{
 
 /// The most rounds in which a purge copies runs while folds add new ones. It copies the rest while
 /// folds wait.
-const MAX_COPY_ROUNDS: usize = 8;
+pub(crate) const MAX_COPY_ROUNDS: usize = 8;
 /// After a purge, the next purge of the shard waits for this many times as long as it took. A
 /// stream of deletions thus shares few rewrites, however large the shard is.
 const REST_FACTOR: u32 = 4;

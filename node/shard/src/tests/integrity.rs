@@ -14,7 +14,8 @@ use super::{
     support::*,
 };
 use crate::{
-    Config, EnvError, Listing, ScanFilter, Selecting, ShardStore, TagFilter, TagTest, TimeSlice,
+    Config, EnvError, Listing, ScanFilter, Selecting, ShardError, ShardStore, TagFilter, TagTest,
+    TimeSlice,
     format::{checksum, run::BlockKey},
     lmdb::{EnvLimits, Environment},
     store::handle::{ShardEnv, ShardTables, TABLE_NAMES},
@@ -290,6 +291,40 @@ fn a_series_key_that_changes_in_an_open_shard_is_neither_copied_nor_rewritten() 
         let store = open(config(), dir.path());
         replace(dir.path(), b"cpu,host=2\0\x01", 9, b'3');
         assert!(is_refused(&store));
+    }
+}
+
+#[test]
+fn tables_that_were_committed_with_damage_are_not_rewritten() {
+    fn purge_of(store: &ShardStore, rule: &Rule) -> Result<(), ShardError> {
+        let map = Map::default();
+        map.delete(rule);
+        purge(&map.serve(store.clone()), SHARD).map(drop)
+    }
+    type Work = fn(&ShardStore) -> Result<(), ShardError>;
+    let works: [(&str, Work); 4] = [
+        ("dense pass", |store| now(store.densify(SHARD))),
+        ("purge", |store| purge_of(store, &Rule { times: 1_000..1_010, ..Rule::up_to(4) })),
+        ("purge of everything", |store| purge_of(store, &Rule::up_to(4))),
+        ("removal of blocks", |store| now(store.excise(SHARD)).map(drop)),
+    ];
+
+    for (name, work) in works {
+        let dir = scratch();
+        filled(dir.path());
+        let store = open(config(), dir.path());
+
+        // As after a fault of the memory, the pages match their checksums, and the tables do not.
+        let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
+        let lose_series = shard.write(|txn, tables| {
+            let key = tables.keys.get_greater_than(txn, b"cpu")?.unwrap().0.to_vec();
+            tables.keys.delete(txn, &key)
+        });
+        assert!(lose_series.unwrap());
+        drop(shard);
+
+        let error = work(&store).expect_err(name);
+        assert!(error.is_damage() || store.damaged() == [SHARD], "{name}: {error}");
     }
 }
 

@@ -114,6 +114,8 @@ fn overwritten_values_are_removed_whatever_rows_and_blocks_they_are_in() {
         (0..100).flat_map(row).collect()
     };
     let second_fields = sparse(0..600).into_iter().filter(|cell| cell.field >= 50).collect();
+    let most_times = of_fields(0..1).into_iter().filter(|cell| cell.time % 4 != 1).collect();
+    let most_sparse_times = sparse((0..600).filter(|time| time % 4 != 1));
     let cases = [
         ("sparse by sparse", vec![sparse(0..600), sparse(0..600)]),
         ("a part of the sparse rows", vec![sparse(0..1200), sparse(300..900)]),
@@ -121,6 +123,8 @@ fn overwritten_values_are_removed_whatever_rows_and_blocks_they_are_in() {
         ("sparse by short writes", vec![sparse(0..600), sparse(0..20), sparse(20..400)]),
         ("dense, field by field", vec![of_fields(0..2), of_fields(0..1), of_fields(1..2)]),
         ("a part of the dense fields", vec![of_fields(0..4), of_fields(1..4)]),
+        ("dense rows, except for some times", vec![of_fields(0..1), most_times]),
+        ("sparse rows, except for some times", vec![sparse(0..600), most_sparse_times]),
     ];
 
     for (case, writes) in cases {
@@ -231,17 +235,27 @@ fn a_row_stays_if_another_row_has_its_version_and_a_value_that_loses() {
 
 #[test]
 fn pruning_does_not_drop_a_block_that_a_flipped_key_hides() {
-    let dir = scratch();
-    let store = open(config(), dir.path());
-    let mut journal = Journal::default();
-    write(&store, &mut journal, &part(2, 0..ROWS, 0));
-    write(&store, &mut journal, &part(2, 0..ROWS / 2, 0));
+    // The checksum of the page shows a flip in the file. If a commit has lost the block, only the
+    // number of blocks shows that.
+    for is_committed in [false, true] {
+        let dir = scratch();
+        // The run needs other blocks, in which a sample finds the replaced rows.
+        let store = open(Config { block_bytes: 400, ..config() }, dir.path());
+        let mut journal = Journal::default();
+        write(&store, &mut journal, &part(2, 0..ROWS, 0));
+        write(&store, &mut journal, &part(2, 0..ROWS * 3 / 4, 0));
 
-    // The last block of the first run now seems to belong to the second one.
-    let keys = super::integrity::entries(&store, "runs");
-    let is_of_first = |key: &&Vec<u8>| key.starts_with(&1_u32.to_be_bytes());
-    super::integrity::replace(dir.path(), keys.iter().rfind(is_of_first).unwrap(), 3, 2);
-    assert!(settle(&store, SHARD).unwrap_err().is_damage());
+        let keys = super::integrity::entries(&store, "runs");
+        let last_of_first = keys.iter().rfind(|key| key.starts_with(&1_u32.to_be_bytes())).unwrap();
+        if is_committed {
+            let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
+            assert!(shard.write(|txn, tables| tables.runs.delete(txn, last_of_first)).unwrap());
+        } else {
+            // The block now seems to belong to the second run.
+            super::integrity::replace(dir.path(), last_of_first, 3, 2);
+        }
+        assert!(settle(&store, SHARD).unwrap_err().is_damage());
+    }
 }
 
 #[test]

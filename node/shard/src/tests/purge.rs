@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     AggregateFilter, Config, DigestFilter, ScanFilter, SeriesRows, ShardError, ShardStore,
+    compact::purge::MAX_COPY_ROUNDS,
     executor::Executor,
     fault::{Fault, Step},
 };
@@ -145,6 +146,37 @@ fn folds_and_merges_continue_during_a_purge_and_revive_a_series() {
     assert_eq!(store.series(SHARD), 12, "one series is freed and one is new");
     assert_whole(&store);
     assert_content(&scan(&store, SHARD), &without(journal.lock().unwrap().content(SHARD), &rule));
+}
+
+#[test]
+fn a_purge_that_never_catches_up_with_the_folds_copies_the_last_runs_while_they_wait() {
+    let dir = scratch();
+    let map = Map::default();
+    let rule = of_series(&[2]);
+    let journal = Arc::new(Mutex::new(Journal::default()));
+    let store = open(Config::default(), dir.path());
+    write(&store, &mut journal.lock().unwrap(), 1);
+    fold(&store, SHARD).unwrap();
+    drop(store);
+
+    // Each round copies one run with one commit, and meanwhile a fold adds the next run.
+    let log = Arc::clone(&journal);
+    let (store, visitor) = Visitor::open(Config::default(), dir.path(), move |store, step| {
+        let mut journal = log.lock().unwrap();
+        let folds = journal.records.len() - 1;
+        if step == Step::Committed && folds < MAX_COPY_ROUNDS {
+            write(store, &mut journal, 3 + folds as u64);
+            fold(store, SHARD).unwrap();
+        }
+    });
+    let store = map.serve(store);
+    map.delete(&rule);
+    assert!(purge(&store, SHARD).unwrap());
+    visitor.detach();
+
+    let journal = journal.lock().unwrap();
+    assert_eq!(journal.records.len(), 1 + MAX_COPY_ROUNDS);
+    assert_content(&scan(&store, SHARD), &without(journal.content(SHARD), &rule));
 }
 
 #[test]

@@ -45,6 +45,33 @@ fn a_scan_at_any_step_of_a_fold_or_merge_sees_everything() {
 }
 
 #[test]
+fn the_deletion_of_dead_runs_spares_the_run_that_a_fold_or_merge_is_writing() {
+    let dir = scratch();
+    let (store, visitor) = Visitor::open(tiny(), dir.path(), |store, step| {
+        if step == Step::Committed {
+            let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
+            shard.delete_dead(None).unwrap();
+        }
+    });
+
+    // The values do not compress, so each run takes several transactions.
+    let noise = |row: i64| xxhash_rust::xxh3::xxh3_64(&row.to_le_bytes()).cast_signed();
+    let mut journal = Journal::default();
+    for number in 1..=2 {
+        let cells: Vec<Cell> =
+            (0..300).map(|row| cell(2, 2 * row + number, 0, noise(row))).collect();
+        journal.append(&store, SHARD, batch(SHARD, 1, &cells));
+        fold(&store, SHARD).unwrap();
+    }
+    settle(&store, SHARD).unwrap();
+    visitor.detach();
+
+    assert!(visitor.visits.lock().unwrap().contains(&Step::Committed));
+    assert_eq!(runs(&store, SHARD), 1);
+    assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+}
+
+#[test]
 fn a_scan_is_whole_when_everything_is_folded_and_merged_between_its_pages() {
     let dir = scratch();
     let (store, visitor) = Visitor::open(tiny(), dir.path(), |store, step| {

@@ -256,6 +256,20 @@ async fn what_is_retried_is_pending_again_and_what_is_no_batch_stays() {
 }
 
 #[tokio::test]
+async fn a_retry_after_a_restart_does_not_take_an_ended_hint_for_its_own_work() {
+    let disk = MemoryDisk::new();
+    let handoff = open(&disk);
+    handoff.append(TARGET, ShardId(1), part(1), false, SECOND).await.unwrap();
+    refuse(&handoff).await;
+
+    // The last record of the queue still has the same batch.
+    let again = open(&disk);
+    assert_eq!(segments(&disk), [segment(1)]);
+    assert_eq!(again.retry(TARGET, ALL, NOW).await.unwrap().done, 1);
+    assert_eq!(retried(&again).await, [1]);
+}
+
+#[tokio::test]
 async fn a_retry_that_a_crash_cuts_short_neither_loses_nor_doubles() {
     let good: Vec<u64> = (1..=15).filter(|number| !BAD.contains(number)).collect();
     for stop in 0.. {
