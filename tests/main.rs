@@ -25,6 +25,7 @@ mod access {
 mod command {
     mod advice;
     mod bench;
+    mod csv_advice;
     mod deploy_guide;
     mod dev;
     mod help_width;

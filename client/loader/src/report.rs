@@ -82,7 +82,7 @@ pub struct Tally {
     /// The earliest and the latest time that the lines state, in nanoseconds since the Unix epoch.
     #[serde(default)]
     pub times: Option<(i64, i64)>,
-    /// Rows of CSV that replaced an earlier row with the same tags and time.
+    /// The rejected rows of CSV that have the tags and the time of an earlier row, but other values.
     #[serde(default)]
     pub repeated: usize,
 }
@@ -116,7 +116,7 @@ impl Tally {
     }
 
     /// Whether [`Self::repeated`] is only a lower bound, because the load was too long to compare
-    /// all rows.
+    /// all rows. A table with many fields reaches that limit earlier, which a warning reports.
     #[must_use]
     pub const fn repeats_are_sampled(&self) -> bool {
         self.points > MAX_REMEMBERED_ROWS

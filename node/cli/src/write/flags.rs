@@ -84,7 +84,7 @@ struct CsvFlags {
     /// [default: as in RFC 3339, or numbers in the unit of --precision]
     #[arg(long, value_name = "FORMAT", help_heading = "CSV")]
     time_format: Option<String>,
-    /// Zone of times without an offset: Europe/Berlin, +02:00 [default: UTC]
+    /// Zone of times without an offset: Europe/Berlin, +02:00 [default: UTC, on a machine in UTC]
     #[arg(long, value_name = "ZONE", allow_hyphen_values = true, help_heading = "CSV")]
     timezone: Option<String>,
     /// Which pass a local time belongs to in the hour that clocks repeat; order: as the order of
@@ -105,6 +105,12 @@ struct CsvFlags {
     /// where the numbers show it]
     #[arg(long, value_name = "CHAR", help_heading = "CSV")]
     decimal: Option<String>,
+    /// Text that stands for a missing value, such as MM or -9999; may be repeated [always: dashes]
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true, help_heading = "CSV")]
+    missing: Vec<String>,
+    /// Accept quoted cells with lines that look like rows, which otherwise count as a stray quote
+    #[arg(long, help_heading = "CSV")]
+    multiline: bool,
     /// Remove the apostrophe that the web page and 'quorate query --spreadsheet' put before
     /// formulas
     #[arg(long, help_heading = "CSV")]
@@ -144,6 +150,8 @@ impl CsvFlags {
             .columns(&self.columns)
             .with(self.delimiter.as_ref(), CsvOptions::delimiter)
             .with(self.decimal.as_ref(), CsvOptions::decimal)
+            .missing(&self.missing)
+            .multiline(self.multiline)
             .spreadsheet(self.spreadsheet)
     }
 }

@@ -113,14 +113,6 @@ pub(super) fn warnings(report: &Report) -> Vec<String> {
                 .to_owned(),
         );
     }
-    if tally.repeated > 0 {
-        let rows = count(tally.repeated, "row has", "rows have");
-        let least = if tally.repeats_are_sampled() { "at least " } else { "" };
-        warnings.push(format!(
-            "warning: {least}{rows} the tags and the time of another one, and replaced it; \
-             --tags names the columns that tell them apart"
-        ));
-    }
     warnings.extend(report.type_conflicts.iter().map(|conflict| format!("warning: {conflict}")));
     warnings
 }

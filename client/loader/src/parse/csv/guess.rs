@@ -5,23 +5,28 @@
 //! first rows are ambiguous, nothing is guessed: the load ends before them and names the option
 //! that decides it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use quorate_protocol::{line::Precision, schema::FieldType, shell};
+use quorate_protocol::schema::FieldType;
 
 use super::{
+    assumptions::{self, Assumptions},
     cells::cells,
-    header::{ColumnRole, CsvColumn, TIME_COLUMN_NAMES},
+    first_rows::{check_numeric_times, check_times},
+    header::{ColumnRole, CsvColumn},
     number::{
-        DecimalMark, ParsedNumber, has_leading_zero, is_decorated, is_too_long, number, shows_comma,
+        DecimalMark, ParsedNumber, has_leading_zero, is_decorated, is_missing, is_too_long, number,
+        shows_comma,
     },
-    rows::{ColumnEntry, CsvRowError, CsvRowFormat, CsvTable},
-    settings::{CsvSettings, declare},
+    rows::{ColumnEntry, CsvRowFormat, CsvTable},
+    settings::{CsvSettings, declare, missing_option},
     stored::CellMeaning,
-    time::is_plain_date,
     value::{ambiguity, is_boolean},
 };
-use crate::parse::{chunk::LineChunk, precision::YEAR};
+use crate::parse::chunk::LineChunk;
+
+/// A column with more different words than this has text, and not placeholders.
+const MAX_PLACEHOLDERS: usize = 3;
 
 /// The first cells of each kind in a column, with their lines.
 #[derive(Debug, Default)]
@@ -38,6 +43,8 @@ struct ColumnSamples {
     number_with_symbol: Option<String>,
     decorated_cells: usize,
     word_cells: usize,
+    /// The first different cells that count as text or booleans.
+    words: BTreeSet<String>,
     /// Whether some number is not a valid signed integer, and whether some number is not a valid
     /// unsigned integer.
     not_integer: bool,
@@ -47,7 +54,7 @@ struct ColumnSamples {
 }
 
 /// Returns the table with the types and the decimal mark that the rows of `chunk` show, or `None`
-/// if there is nothing to infer.
+/// if they show nothing new.
 ///
 /// If `warning` is empty, it is set to a warning about any columns of numbers that become strings.
 pub(super) fn complete(
@@ -65,7 +72,7 @@ pub(super) fn complete(
         .filter(|(_, column)| needs_type(column, settings))
         .map(|(at, _)| at)
         .collect();
-    if open.is_empty() && table.comma.is_some() {
+    if open.is_empty() && table.comma.is_some() && !table.assumptions.are_open() {
         return Ok(None);
     }
 
@@ -82,33 +89,37 @@ pub(super) fn complete(
         check_numeric_times(rows, &all)?;
         check_times(rows, &all)?;
         table.comma = Some(settings.comma.unwrap_or_else(|| has_comma(&table, &all)));
-        if table.separator == b';' && table.comma == Some(false) && settings.comma.is_none() {
-            check_thousands_points(&table, &all)?;
-        }
+        table.assumptions = Assumptions::new(&table, settings);
     }
+    if table.assumptions.are_open() {
+        assumptions::check(rows, &mut table, &all)?;
+    }
+    if !open.is_empty() {
+        infer_types(rows, &mut table, &open, &all, warning)?;
+    }
+    Ok((table != *rows.table).then_some(table))
+}
 
-    let mut seen: Vec<ColumnSamples> = open.iter().map(|_| ColumnSamples::default()).collect();
-    let marks = settings.decimal_mark(table.comma);
-    for (row, line) in all {
-        // A row that cannot be split into cells is skipped here, and rejected later.
-        let _ = rows.with_entries(row, |entries| {
-            let measurement = rows.measurement(entries).unwrap_or_default();
-            for (entry, seen) in open.iter().filter_map(|at| entries.get(*at)).zip(&mut seen) {
-                match rows.stored(measurement, entries, entry) {
-                    CellMeaning::Field(kind) => seen.stored_type = Some(kind),
-                    CellMeaning::New => seen.record_cell(entry, line, marks),
-                    CellMeaning::Tag(_) | CellMeaning::RepeatedTag => {}
-                }
-            }
-            Ok(())
-        });
-    }
+/// Sets the types of the columns at the positions `open`. A column without any value gets none.
+fn infer_types(
+    rows: &CsvRowFormat,
+    table: &mut CsvTable,
+    open: &[usize],
+    all: &[(&str, usize)],
+    warning: &mut Option<String>,
+) -> Result<(), String> {
+    let marks = rows.settings.decimal_mark(table.comma);
+    let seen = sample_columns(rows, open, all, marks);
+
+    let names = open.iter().filter_map(|at| table.columns.get(*at)).map(|column| &*column.name);
+    let named: Vec<(&str, &ColumnSamples)> = names.zip(&seen).collect();
+    check_mixed(&named)?;
+    check_ambiguous(&named, table, all, marks)?;
 
     let mut decorated = Vec::new();
-    for (at, seen) in open.into_iter().zip(seen) {
-        if let Some(column) = table.columns.get_mut(at) {
-            column.guess =
-                seen.kind(&column.name, marks, table.is_query_output)?.or(seen.stored_type);
+    for (at, seen) in open.iter().zip(seen) {
+        if let Some(column) = table.columns.get_mut(*at) {
+            column.guess = seen.kind(&column.name, table.is_query_output)?.or(seen.stored_type);
             if let Some(example) =
                 seen.number_with_symbol.filter(|_| seen.decorated_cells >= seen.word_cells)
             {
@@ -120,7 +131,88 @@ pub(super) fn complete(
     if warning.is_none() && !table.is_query_output {
         *warning = describe_decorated(&decorated);
     }
-    Ok(Some(table))
+    Ok(())
+}
+
+/// Samples the columns at the positions `open`. Rows that cannot become points are left out.
+fn sample_columns(
+    rows: &CsvRowFormat,
+    open: &[usize],
+    all: &[(&str, usize)],
+    marks: DecimalMark,
+) -> Vec<ColumnSamples> {
+    let mut seen: Vec<ColumnSamples> = open.iter().map(|_| ColumnSamples::default()).collect();
+    for (row, line) in all {
+        // A row that cannot be split into cells is skipped here, and rejected later.
+        let _ = rows.with_entries(row, |entries| {
+            let measurement = rows.measurement(entries).unwrap_or_default();
+
+            // The time is parsed only if needed, because a column may stay empty to the end.
+            let mut has_time = None;
+            for (entry, seen) in open.iter().filter_map(|at| entries.get(*at)).zip(&mut seen) {
+                let is_empty = !entry.is_text
+                    && (is_missing(entry.text) || rows.settings.is_placeholder(entry.text));
+                match rows.stored(measurement, entries, entry) {
+                    CellMeaning::Field(kind) => seen.stored_type = Some(kind),
+                    CellMeaning::New if !is_empty => {
+                        if *has_time.get_or_insert_with(|| rows.check_time(row).is_ok()) {
+                            seen.record_cell(entry, *line, marks);
+                        }
+                    }
+                    CellMeaning::New | CellMeaning::Tag(_) | CellMeaning::RepeatedTag => {}
+                }
+            }
+            Ok(())
+        });
+    }
+    seen
+}
+
+/// Refuses columns that have both numbers and text. Each advised option covers all such columns.
+fn check_mixed(columns: &[(&str, &ColumnSamples)]) -> Result<(), String> {
+    let mut facts = None;
+    let mut as_text = Vec::new();
+    let mut words = BTreeSet::new();
+    let mut may_be_placeholders = true;
+    for (name, seen) in columns {
+        let Some(((number, line), (text, other))) = seen.any_number().zip(seen.any_word()) else {
+            continue;
+        };
+        facts.get_or_insert_with(|| {
+            format!("column {name:?} has {number:?} in line {line} and {text:?} in line {other}")
+        });
+        as_text.push(declare(name, "string"));
+        words.extend(&seen.words);
+        may_be_placeholders &= seen.words.len() <= MAX_PLACEHOLDERS && seen.decorated_cells == 0;
+    }
+    let Some(facts) = facts else { return Ok(()) };
+
+    let missing: Option<Vec<String>> = words.iter().map(|word| missing_option(word)).collect();
+    let other_way = match missing.filter(|_| may_be_placeholders) {
+        Some(options) => format!("{} leaves out the cells without a number", options.join(" ")),
+        None => "with float instead of string, the rows without a number are rejected".to_owned(),
+    };
+    Err(format!("{facts}; {} takes both as text, and {other_way}", as_text.join(" ")))
+}
+
+/// Refuses a column with a number whose value depends on the decimal mark.
+fn check_ambiguous(
+    columns: &[(&str, &ColumnSamples)],
+    table: &CsvTable,
+    all: &[(&str, usize)],
+    marks: DecimalMark,
+) -> Result<(), String> {
+    let first = columns.iter().find_map(|(name, seen)| Some((name, seen.ambiguous.as_ref()?)));
+    let Some((name, (text, line))) = first else { return Ok(()) };
+
+    let rows: Vec<_> = all.iter().filter_map(|(row, _)| cells(row, table.separator)).collect();
+    let pairs = rows.iter().flat_map(|cells| table.columns.iter().zip(cells));
+    let numbers =
+        pairs.filter(|(column, _)| column.may_have_numbers()).map(|(_, cell)| &*cell.text);
+    Err(format!(
+        "column {name:?} has {text:?} in line {line}, which {}",
+        ambiguity(numbers, marks.is_given)
+    ))
 }
 
 /// Builds the warning about columns of numbers that become strings. `columns` has the name and an
@@ -149,129 +241,6 @@ fn needs_type(column: &CsvColumn, settings: &CsvSettings) -> bool {
     column.role == ColumnRole::Field(None) && column.guess.is_none() && !known()
 }
 
-/// Fails if no row has a readable time, so that the rows are not rejected one by one.
-fn check_times(rows: &CsvRowFormat, all: &[(&str, usize)]) -> Result<(), String> {
-    let mut first = None;
-    for (row, line) in all {
-        match rows.check_time(row) {
-            Ok(()) => return Ok(()),
-            Err(CsvRowError { reason, .. }) => {
-                first = first.or(Some(format!("line {line}: {reason}")))
-            }
-        }
-    }
-    let times: Vec<&CsvColumn> =
-        rows.table.columns.iter().filter(|c| c.role == ColumnRole::Time).collect();
-    let hint = match times[..] {
-        [a, b] if rows.settings.times().is_empty() => {
-            Some(format!("; it joins {:?} and {:?}, and --time takes one of them", a.name, b.name))
-        }
-        _ => other_time_column(rows, all)
-            .map(|name| format!("; or {} takes that column", shell::option("--time", name))),
-    };
-    first.map_or(Ok(()), |message| Err(message + &hint.unwrap_or_default()))
-}
-
-/// Refuses a time column whose numbers would all lie in 1970, if the table shows that they mean
-/// something else. Without such evidence, the load only warns at its end.
-fn check_numeric_times(rows: &CsvRowFormat, all: &[(&str, usize)]) -> Result<(), String> {
-    let CsvRowFormat { table, settings, .. } = rows;
-    let mut times = table.columns.iter().enumerate().filter(|(_, c)| c.role == ColumnRole::Time);
-    let Some((at, column)) = times.next() else { return Ok(()) };
-    let has_several_time_columns = times.next().is_some();
-    if has_several_time_columns
-        || table.is_query_output
-        || table.is_influxql
-        || settings.times.has_format()
-        || !column.format.is_empty()
-    {
-        return Ok(());
-    }
-
-    let read =
-        |row: &str| cells(row, table.separator)?.get(at)?.text.replace(',', ".").parse().ok();
-    let numbers: Vec<f64> = all.iter().filter_map(|(row, _)| read(row)).collect();
-    let are = |from: f64, to: f64| numbers.iter().all(|number| (from..to).contains(number));
-    let year = (YEAR / settings.precision.nanoseconds()) as f64;
-    let Some(first) = numbers.first().filter(|_| are(-year, year)) else { return Ok(()) };
-
-    let advice = match other_time_column(rows, all) {
-        Some(name) => format!("{} takes the time from that column", shell::option("--time", name)),
-        None if settings.precision != Precision::Nanoseconds => return Ok(()),
-        // These ranges are years, months written as YYYYMM, and a spreadsheet's days.
-        None if are(1678.0, 2262.0) => "--time-format '%Y' reads years".to_owned(),
-        None if are(190_001.0, 210_013.0) => "--time-format '%Y%m' reads months".to_owned(),
-        None if are(20_000.0, 80_000.0) => {
-            "--time-format spreadsheet reads days as spreadsheets count them".to_owned()
-        }
-        None if numbers.iter().all(|number| number.fract() == 0.0) => return Ok(()),
-        None => "nanoseconds have no decimals".to_owned(),
-    };
-
-    Err(format!(
-        "column {:?} has numbers such as {first}, which would be times in 1970; {advice}, and \
-         --time-format s, ms, us or ns gives the unit of a count since 1970",
-        column.name
-    ))
-}
-
-/// Another column whose name or first cell suggests a time; none if `--time` has chosen the column.
-fn other_time_column<'r>(rows: &'r CsvRowFormat, all: &[(&str, usize)]) -> Option<&'r str> {
-    let (row, _) = all.first().filter(|_| rows.settings.times().is_empty())?;
-    let cells = cells(row, rows.table.separator)?;
-    let mut others = rows.table.columns.iter().zip(&cells);
-    let other_time_column = others.find(|(column, cell)| {
-        let is_usual = TIME_COLUMN_NAMES.iter().any(|name| column.name.eq_ignore_ascii_case(name));
-        column.role == ColumnRole::Field(None) && (is_usual || is_plain_date(&cell.text))
-    });
-    other_time_column.map(|(column, _)| column.name.as_str())
-}
-
-/// Whether a column may contain numbers whose format no annotation gives.
-fn is_number(column: &CsvColumn) -> bool {
-    match column.role {
-        ColumnRole::Field(kind) | ColumnRole::Value(kind) => {
-            kind != Some(FieldType::String) && column.format.is_empty()
-        }
-        _ => false,
-    }
-}
-
-/// Refuses a column with both `1.250` and `980` in a table with semicolons, unless another number
-/// shows a decimal point. Spreadsheets use semicolons in the locales where a point separates
-/// thousands.
-fn check_thousands_points(table: &CsvTable, all: &[(&str, usize)]) -> Result<(), String> {
-    // `grouped` has the columns with a number such as `1.250`, and `small` those with a short
-    // number without a point.
-    let mut grouped = BTreeMap::new();
-    let mut small = BTreeSet::new();
-    let reads = |text, comma| {
-        matches!(number(text, DecimalMark { comma, is_given: true }), ParsedNumber::Is(_))
-    };
-    let rows: Vec<_> = all.iter().filter_map(|(row, _)| cells(row, table.separator)).collect();
-    for (column, cell) in rows.iter().flat_map(|cells| table.columns.iter().zip(cells)) {
-        match &*cell.text {
-            text if !is_number(column) || !reads(text, false) => {}
-            text if !text.contains('.') => {
-                if text.len() <= 3 {
-                    small.insert(&column.name);
-                }
-            }
-            text if reads(text, true) => {
-                grouped.entry(&column.name).or_insert(text);
-            }
-            _ => return Ok(()),
-        }
-    }
-    match grouped.iter().find(|(name, _)| small.contains(*name)) {
-        Some((name, text)) => Err(format!(
-            "column {name:?} has {text:?}, which {}",
-            ambiguity(DecimalMark::default())
-        )),
-        None => Ok(()),
-    }
-}
-
 /// Whether a cell shows that the decimal mark is a comma. That is never inferred if commas also
 /// separate the cells, because such tables are too rare.
 fn has_comma(table: &CsvTable, all: &[(&str, usize)]) -> bool {
@@ -279,7 +248,7 @@ fn has_comma(table: &CsvTable, all: &[(&str, usize)]) -> bool {
         && all.iter().any(|(row, _)| {
             let cells = cells(row, table.separator).unwrap_or_default();
             let mut numbers =
-                table.columns.iter().zip(&cells).filter(|(column, _)| is_number(column));
+                table.columns.iter().zip(&cells).filter(|(column, _)| column.may_have_numbers());
             numbers.any(|(_, cell)| shows_comma(&cell.text))
         })
 }
@@ -305,6 +274,11 @@ impl ColumnSamples {
             self.word_cells += 1;
         }
 
+        let is_word = number == ParsedNumber::Not || is_spaced();
+        if is_word && self.words.len() <= MAX_PLACEHOLDERS {
+            self.words.insert(text.to_owned());
+        }
+
         let sample = match number {
             ParsedNumber::Missing => return,
             ParsedNumber::Is(_) if is_spaced() => &mut self.text,
@@ -323,47 +297,41 @@ impl ColumnSamples {
         }
     }
 
-    /// The type that fits all sampled cells; none if no cell had a value.
-    fn kind(
-        &self,
-        name: &str,
-        marks: DecimalMark,
-        is_query_output: bool,
-    ) -> Result<Option<FieldType>, String> {
-        let numbers =
-            self.number.as_ref().or(self.ambiguous.as_ref()).or(self.too_long_for_float.as_ref());
-        let others = self.text.as_ref().or(self.boolean.as_ref());
+    fn any_number(&self) -> Option<&(String, usize)> {
+        self.number.as_ref().or(self.ambiguous.as_ref()).or(self.too_long_for_float.as_ref())
+    }
 
-        match (numbers, others) {
-            (Some((number, line)), Some((text, other))) => Err(format!(
-                "column {name:?} has {number:?} in line {line} and {text:?} in line {other}; \
-                 {} takes both as text, {} refuses rows without a number",
-                declare(name, "string"),
-                declare(name, "float")
-            )),
-            (None, Some(_)) if self.text.is_some() => Ok(Some(FieldType::String)),
-            (None, Some(_)) => Ok(Some(FieldType::Boolean)),
-            (None, None) => Ok(None),
-            (Some(_), None) => match (&self.ambiguous, &self.too_long_for_float) {
-                (Some((text, line)), _) => Err(format!(
-                    "column {name:?} has {text:?} in line {line}, which {}",
-                    ambiguity(marks)
-                )),
-                // `quorate query` writes no float with digits that a float would lose.
-                (None, Some(_)) if is_query_output && !self.not_integer => {
-                    Ok(Some(FieldType::Integer))
-                }
-                (None, Some(_)) if is_query_output && !self.not_unsigned => {
-                    Ok(Some(FieldType::Unsigned))
-                }
-                (None, Some((text, line))) => Err(format!(
-                    "column {name:?} has {text:?} in line {line}, and as a float it would lose \
-                     digits; {} or {} keeps them",
-                    declare(name, "string"),
-                    declare(name, "integer")
-                )),
-                (None, None) => Ok(Some(FieldType::Float)),
-            },
+    fn any_word(&self) -> Option<&(String, usize)> {
+        self.text.as_ref().or(self.boolean.as_ref())
+    }
+
+    /// The type of a column that has only numbers or only words; none if no cell had a value.
+    fn kind(&self, name: &str, is_query_output: bool) -> Result<Option<FieldType>, String> {
+        if self.text.is_some() {
+            return Ok(Some(FieldType::String));
         }
+        if self.boolean.is_some() {
+            return Ok(Some(FieldType::Boolean));
+        }
+        let Some((text, line)) = &self.too_long_for_float else {
+            return Ok(self.number.as_ref().map(|_| FieldType::Float));
+        };
+
+        let whole = match (self.not_integer, self.not_unsigned) {
+            (false, _) => Some(FieldType::Integer),
+            (true, false) => Some(FieldType::Unsigned),
+            (true, true) => None,
+        };
+        let mut options = declare(name, "string");
+        match whole {
+            // `quorate query` writes no float with digits that a float would lose.
+            Some(kind) if is_query_output => return Ok(Some(kind)),
+            Some(kind) => options = format!("{options} or {}", declare(name, kind.name())),
+            None => {}
+        }
+        Err(format!(
+            "column {name:?} has {text:?} in line {line}, and as a float it would lose digits; \
+             {options} keeps them"
+        ))
     }
 }

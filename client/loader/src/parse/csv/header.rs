@@ -59,9 +59,22 @@ pub(super) struct CsvColumn {
     #[serde(default)]
     pub(super) part: usize,
     /// Whether the column is a field only by default, because nothing declares its role. If the
-    /// database has a tag of that name, the column becomes a tag.
+    /// database has a tag of that name, the column becomes a tag. A column without a name is
+    /// ignored instead, and must have no values.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_undeclared: bool,
+}
+
+impl CsvColumn {
+    /// Whether the column may contain numbers whose format no annotation gives.
+    pub(super) fn may_have_numbers(&self) -> bool {
+        match self.role {
+            ColumnRole::Field(kind) | ColumnRole::Value(kind) => {
+                kind.or(self.guess) != Some(FieldType::String) && self.format.is_empty()
+            }
+            _ => false,
+        }
+    }
 }
 
 /// Whether a header begins like a result of InfluxQL. Its further columns are tags and fields,
@@ -78,6 +91,10 @@ pub(super) fn columns(
     settings: &CsvSettings,
 ) -> Result<Option<Vec<CsvColumn>>, String> {
     let heads = header_cells(row, separator, annotations, settings);
+    let names: Vec<&str> = heads.iter().map(|head| head.name.as_str()).collect();
+    let settings = &settings.for_header(&names);
+    let heads = header_cells(row, separator, annotations, settings);
+
     // The results of queries have their time at a fixed place among the first three columns.
     let fixed_time = if query_output::is_header(row) {
         Some(0)
@@ -132,7 +149,9 @@ pub(super) fn columns(
             default: default.clone().unwrap_or_default(),
             format: kind.as_ref().filter(fits).map(|kind| kind.format.clone()).unwrap_or_default(),
             part: time_index.unwrap_or_default(),
-            is_undeclared: declared.is_none() && role == ColumnRole::Field(None),
+            is_undeclared: declared.is_none()
+                && (role == ColumnRole::Field(None)
+                    || (role == ColumnRole::Ignored && name.is_empty())),
         });
     }
 
@@ -150,8 +169,10 @@ fn header_cells(
     let cells = cells(row, separator).unwrap_or_default();
     let is_influxql = is_influxql(cells.iter().map(|cell| &*cell.text));
     let heads = cells.iter().enumerate().map(|(at, cell)| {
-        // Some programs write a number sign before the first name.
-        let text = if at == 0 { cell.text.trim_start_matches(['#', ' ']) } else { &cell.text };
+        // Some programs write a number sign before the first name. Others call the column with the
+        // numbers of the rows so.
+        let has_sign = at == 0 && cell.text != "#";
+        let text = if has_sign { cell.text.trim_start_matches(['#', ' ']) } else { &cell.text };
         let mut head = HeaderCell::read(text);
         // InfluxQL writes the name of a field as it is, even if it looks like a name with a type.
         if is_influxql && head.name != text && settings.has_field(settings.unguarded(text)) {
@@ -299,6 +320,7 @@ pub(super) fn describe(columns: &[CsvColumn], separator: u8) -> String {
     let cell = |column: &CsvColumn| {
         let kind = |kind: Option<FieldType>| kind.or(column.guess).map_or("field", FieldType::name);
         let role = match column.role {
+            ColumnRole::Ignored if column.is_undeclared => return String::new(),
             ColumnRole::Ignored => "ignore",
             ColumnRole::Time => "time",
             ColumnRole::Measurement => "measurement",

@@ -18,10 +18,12 @@ pub(super) enum ParsedNumber {
 
 /// A float represents every whole number below this value, which is 2^53, exactly.
 pub(super) const MAX_EXACT_FLOAT: f64 = 9_007_199_254_740_992.0;
-/// The placeholders that programs write for a missing value.
-const MISSING_VALUE_MARKERS: [&str; 8] = ["", "nan", "na", "n/a", "#n/a", "null", "none", "-"];
+/// The placeholders that programs write for a missing value, apart from dashes.
+const MISSING_VALUE_MARKERS: [&str; 7] = ["", "nan", "na", "n/a", "#n/a", "null", "none"];
+/// The hyphen, the en dash, the em dash and the minus sign.
+const DASHES: [char; 4] = ['-', '\u{2013}', '\u{2014}', '\u{2212}'];
 
-const SIGNS: [char; 3] = ['-', '+', '\u{2212}'];
+pub(super) const SIGNS: [char; 3] = ['-', '+', '\u{2212}'];
 /// Characters that can only separate thousands.
 const THOUSANDS_SEPARATORS: [char; 6] = [' ', '\u{a0}', '\u{2009}', '\u{202f}', '\'', '\u{2019}'];
 
@@ -46,7 +48,7 @@ pub(super) fn number(text: &str, marks: DecimalMark) -> ParsedNumber {
     if let Some(value) = parse_plain(text).filter(|_| !marks.comma || !text.contains('.')) {
         return ParsedNumber::Is(value);
     }
-    if MISSING_VALUE_MARKERS.iter().any(|missing| text.eq_ignore_ascii_case(missing)) {
+    if is_missing(text) {
         return ParsedNumber::Missing;
     }
 
@@ -69,6 +71,16 @@ pub(super) fn number(text: &str, marks: DecimalMark) -> ParsedNumber {
         (_, true) => ParsedNumber::Ambiguous,
         (false, false) => ParsedNumber::Not,
     }
+}
+
+/// Whether a cell stands for a missing number.
+pub(super) fn is_missing(text: &str) -> bool {
+    is_dashes(text) || MISSING_VALUE_MARKERS.iter().any(|marker| text.eq_ignore_ascii_case(marker))
+}
+
+/// Whether a cell has dashes and nothing else.
+pub(super) fn is_dashes(text: &str) -> bool {
+    !text.is_empty() && text.chars().all(|c| DASHES.contains(&c))
 }
 
 /// Normalises a number: removes separators of thousands, and uses a decimal point and an ASCII
@@ -195,6 +207,9 @@ mod tests {
             ("1,234,", Not, Not),
             ("NaN", Missing, Missing),
             ("N/A", Missing, Missing),
+            ("---", Missing, Missing),
+            ("\u{2014}", Missing, Missing),
+            ("--5", Not, Not),
             ("inf", Not, Not),
             ("12 C", Not, Not),
             ("about 5", Not, Not),

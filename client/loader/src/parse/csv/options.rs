@@ -25,6 +25,10 @@ pub struct CsvOptions {
     pub(super) delimiter: Option<String>,
     pub(super) decimal: Option<String>,
     pub(super) spreadsheet: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) missing: Vec<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) multiline: bool,
 }
 
 /// How to read a local time in the hour that clocks repeat in autumn.
@@ -74,7 +78,7 @@ impl CsvOptions {
     }
 
     /// The zone of times without an offset, such as `Europe/Berlin` or `+02:00`. The default is
-    /// UTC.
+    /// UTC if that is the zone of the machine. On any other machine, such times need this option.
     pub fn timezone(mut self, zone: impl Into<String>) -> Self {
         self.timezone = Some(zone.into());
         self
@@ -110,6 +114,20 @@ impl CsvOptions {
     /// the mark is a point unless the numbers show that it is a comma.
     pub fn decimal(mut self, mark: impl Into<String>) -> Self {
         self.decimal = Some(mark.into());
+        self
+    }
+
+    /// Further texts that stand for a missing value in any field, such as `MM` or `-9999`. Dashes
+    /// need no option, and neither do `NaN`, `N/A` or `null` in a column of numbers.
+    pub fn missing(mut self, placeholders: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.missing = placeholders.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Whether a quoted cell may have lines that look like rows of the table. By default, such a
+    /// cell counts as the result of a stray quote, and is refused.
+    pub fn multiline(mut self, accept: bool) -> Self {
+        self.multiline = accept;
         self
     }
 

@@ -2,8 +2,8 @@
 //!
 //! Invariants: a value has the type that the options or the header declare, otherwise the type of
 //! its field in the database, otherwise the type that the first rows show. The type never depends
-//! on the row alone, so a column causes no type conflicts. Values that end up in no point are
-//! reported.
+//! on the row alone, so a column causes no type conflicts. A row is rejected if one of its
+//! values would end up in no point, unless the column is declared as ignored.
 
 use std::{
     borrow::Cow,
@@ -21,19 +21,25 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
+    assumptions::{Assumptions, TimeUnit, describe_unit, likely_unit},
     cells::cells,
     header::{ColumnRole, CsvColumn, describe},
-    number::{DecimalMark, has_leading_zero, is_too_long},
+    number::{
+        DecimalMark, ParsedNumber, has_leading_zero, is_dashes, is_missing, is_too_long, number,
+    },
     options::RepeatedHour,
     order::MAX_SERIES,
     query_output::unguard,
-    settings::{CsvSettings, declare},
+    replacing::{REPLACES_VALUES, TAGS_ADVICE},
+    settings::{CsvSettings, declare, missing_option},
     stored::CellMeaning,
+    time::CsvTimeParser,
     value::{by_format, type_of, value},
 };
 use crate::parse::{
     chunk::LineChunk,
     lines::{BadLine, ParseOutcome},
+    precision::YEAR,
     scan::LineEndScanner,
 };
 
@@ -50,6 +56,8 @@ pub(crate) struct CsvTable {
     /// Whether the table has the header of a result of InfluxQL.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_influxql: bool,
+    #[serde(default, skip_serializing_if = "Assumptions::is_empty")]
+    pub(super) assumptions: Assumptions,
 }
 
 /// Describes how the rows of a chunk are parsed. The table has no columns until `CsvTables` has
@@ -61,10 +69,14 @@ pub(crate) struct CsvRowFormat {
     /// For `--repeated-hour order`: the times of the rows in that hour, by the numbers of their
     /// lines.
     pub(super) repeated_hour_times: Arc<BTreeMap<usize, i64>>,
+    /// The lines of the rows that would replace values of an earlier row.
+    pub(super) replacing_lines: Arc<BTreeSet<usize>>,
+    /// Whether the load has no rows before the batch of this chunk, so that nothing is written yet.
+    pub(super) is_first: bool,
 }
 
 /// The reason why a row is rejected, and the byte offset of the fault.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct CsvRowError {
     pub(super) at: usize,
     pub(super) reason: String,
@@ -83,12 +95,10 @@ pub(super) struct ColumnEntry<'r> {
 /// Collects the irregularities of a chunk that cause a warning but reject no row.
 #[derive(Default)]
 struct RowWarnings {
-    /// The indexes of columns that have values but no name.
-    unnamed_columns: BTreeSet<usize>,
     /// Whether a row has no value in any field.
     has_empty_row: bool,
-    /// The first row with a quoted cell whose lines look like rows.
-    multiline_quote_row: Option<usize>,
+    /// The first column of text in which dashes were taken for a missing value.
+    dashed_column: Option<String>,
     /// Whether a query result seems to have been escaped for a spreadsheet, although
     /// `--spreadsheet` was not given.
     has_spreadsheet_escapes: bool,
@@ -98,18 +108,12 @@ struct RowWarnings {
 
 impl RowWarnings {
     fn notes(self) -> impl Iterator<Item = String> {
-        let unnamed = self.unnamed_columns.into_iter().map(|at| {
-            format!(
-                "warning: column {} has no name in the header, so its values are left out",
-                at + 1
-            )
-        });
         let empty =
             self.has_empty_row.then(|| "rows without a value in any field are skipped".to_owned());
-        let swallowing = self.multiline_quote_row.map(|line| {
+        let dashed = self.dashed_column.map(|name| {
             format!(
-                "warning: a quote in line {line} makes one cell of several lines that look like \
-                 rows; if they are rows, remove the quote and load the file again"
+                "cells of only dashes in column {name:?} count as missing; {} stores them as text",
+                declare(&name, "string")
             )
         });
         let guarded = self.has_spreadsheet_escapes.then(|| {
@@ -123,7 +127,7 @@ impl RowWarnings {
                 declare(&name, "field")
             )
         });
-        unnamed.chain(empty).chain(swallowing).chain(guarded).chain(replaced)
+        empty.into_iter().chain(dashed).chain(guarded).chain(replaced)
     }
 }
 
@@ -144,7 +148,13 @@ impl CsvTable {
 
 impl CsvRowFormat {
     pub(super) fn new(table: Arc<CsvTable>, settings: &Arc<CsvSettings>) -> Self {
-        Self { table, settings: Arc::clone(settings), repeated_hour_times: Arc::default() }
+        Self {
+            table,
+            settings: Arc::clone(settings),
+            repeated_hour_times: Arc::default(),
+            replacing_lines: Arc::default(),
+            is_first: false,
+        }
     }
 
     /// A scanner that finds the same row ends as the scanner that cut the input.
@@ -161,12 +171,14 @@ impl CsvRowFormat {
         describe(&self.table.columns, self.table.separator)
     }
 
-    /// Whether the fields of a point may lie in several rows or tables, as in the CSV of InfluxDB.
-    pub(crate) fn spreads_points(&self) -> bool {
-        self.table
-            .columns
-            .iter()
-            .any(|column| column.role == ColumnRole::Name || column.name == "_measurement")
+    /// Whether the table is the result of a query, which has neither stray quotes nor placeholders.
+    fn is_result(&self) -> bool {
+        let is_of_flux =
+            |column: &CsvColumn| column.role == ColumnRole::Name || column.name == "_measurement";
+        self.table.is_query_output
+            || self.table.is_influxql
+            || self.is_from_influx_shell()
+            || self.table.columns.iter().any(is_of_flux)
     }
 
     /// Adds the points of a chunk to a batch.
@@ -193,9 +205,6 @@ impl CsvRowFormat {
                 Ok(Some(point)) => {
                     batch.push(&point);
                     found.points += 1;
-                    if warnings.multiline_quote_row.is_none() && self.swallows_rows(row) {
-                        warnings.multiline_quote_row = Some(line);
-                    }
                 }
                 Err(CsvRowError { at, reason }) => {
                     found.errors.push(BadLine { line, column: at + 1, range, reason });
@@ -206,15 +215,43 @@ impl CsvRowFormat {
         found.notes.extend(warnings.notes());
     }
 
-    /// Whether a later line of a row looks like a row itself. Two stray quotes cause that, and the
+    /// Fails if a later line of a row looks like a row itself. Two stray quotes cause that, and the
     /// result is valid CSV.
-    fn swallows_rows(&self, row: &str) -> bool {
+    pub(super) fn check_quotes(&self, row: &str) -> Result<(), CsvRowError> {
+        let Some((_, later)) = row.split_once('\n') else { return Ok(()) };
         let is_row = |line: &str| {
             let width = line.split(char::from(self.table.separator)).count();
             width == self.table.columns.len() && self.check_time(&line.replace('"', "")).is_ok()
         };
-        !self.table.is_query_output
-            && row.split_once('\n').is_some_and(|(_, later)| later.split('\n').any(is_row))
+        if self.settings.allows_multiline() || self.is_result() || !later.split('\n').any(is_row) {
+            return Ok(());
+        }
+
+        let reason = "a quote makes one cell of several lines that look like rows; if they are \
+                      rows, remove the quote, and otherwise --multiline accepts the cell";
+        Err(CsvRowError { at: row.find('"').unwrap_or(0), reason: reason.to_owned() })
+    }
+
+    /// Fails if a column without a name has a value, and nothing says that it is to be ignored.
+    pub(super) fn check_unnamed(&self, entries: &[ColumnEntry<'_>]) -> Result<(), CsvRowError> {
+        let has_lost_value = |ColumnEntry { column, text, .. }: &ColumnEntry<'_>| {
+            column.role == ColumnRole::Ignored
+                && column.is_undeclared
+                && !is_missing(text)
+                && !self.settings.is_placeholder(text)
+        };
+        let Some((position, entry)) = (1..).zip(entries).find(|(_, entry)| has_lost_value(entry))
+        else {
+            return Ok(());
+        };
+
+        let reason = format!(
+            "column {position} has the value {:?}, but no name; give it a name in the header, or \
+             {} leaves it out",
+            entry.text,
+            declare("", "ignore")
+        );
+        Err(CsvRowError { at: entry.at, reason })
     }
 
     /// Whether a row of a query result keeps an apostrophe that `--spreadsheet` would remove.
@@ -222,6 +259,11 @@ impl CsvRowFormat {
         let is_kept = |text: &str| unguard(text).len() < self.settings.unguarded(text).len();
         self.table.is_influxql
             && entries.iter().any(|entry| is_kept(entry.text) || is_kept(&entry.column.name))
+    }
+
+    /// The point of a row; none if it has no value or is rejected.
+    pub(super) fn point_of(&self, row: &str, line: usize, unit: Precision) -> Option<Point> {
+        self.point(row, line, unit, &mut RowWarnings::default()).ok()?
     }
 
     /// The point of a row; none if it has no value.
@@ -236,13 +278,23 @@ impl CsvRowFormat {
             return Ok(None);
         }
 
+        if self.replacing_lines.contains(&line) {
+            return Err(CsvRowError { at: 0, reason: format!("{REPLACES_VALUES}; {TAGS_ADVICE}") });
+        }
+        self.check_quotes(row)?;
+
         self.with_entries(row, |entries| {
+            // A fault in the time comes first, because no option for a cell would save such a row.
+            let time = self.time(entries, line, unit);
+            let first_fault = |error| time.clone().err().unwrap_or(error);
+            self.check_unnamed(entries).map_err(first_fault)?;
+
             let measurement = self.measurement(entries)?;
             let mut builder = Point::builder(measurement);
             let mut fields = 0;
             warnings.has_spreadsheet_escapes |= self.has_guards(entries);
 
-            for (at, entry) in entries.iter().enumerate() {
+            for entry in entries {
                 // Only the arms for fields give a name and types. All other roles continue the
                 // loop.
                 let (name, declared, known) = match entry.column.role {
@@ -276,19 +328,25 @@ impl CsvRowFormat {
                         builder = with_tags(builder, entry)?;
                         continue;
                     }
-                    ColumnRole::Ignored if entry.column.name.is_empty() => {
-                        warnings.unnamed_columns.insert(at);
-                        continue;
-                    }
                     ColumnRole::Ignored
                     | ColumnRole::Time
                     | ColumnRole::Measurement
                     | ColumnRole::Name => continue,
                 };
 
-                if let Some(value) = self.value(entry, declared, declared.or(known))? {
-                    builder = builder.field(name, value);
-                    fields += 1;
+                match self.value(entry, declared, declared.or(known)).map_err(first_fault)? {
+                    None => {}
+                    Some(Value::String(_))
+                        if is_dashes(entry.text)
+                            && entry.column.is_undeclared
+                            && !self.is_result() =>
+                    {
+                        warnings.dashed_column.get_or_insert_with(|| name.to_owned());
+                    }
+                    Some(value) => {
+                        builder = builder.field(name, value);
+                        fields += 1;
+                    }
                 }
             }
 
@@ -296,9 +354,8 @@ impl CsvRowFormat {
                 warnings.has_empty_row = true;
                 return Ok(None);
             }
-            let time = self.time(entries, line, unit)?;
             builder
-                .at(time)
+                .at(time?)
                 .map(Some)
                 .map_err(|error| CsvRowError { at: 0, reason: error.to_string() })
         })
@@ -323,6 +380,10 @@ impl CsvRowFormat {
         known: Option<FieldType>,
     ) -> Result<Option<Value>, CsvRowError> {
         let ColumnEntry { column, text, .. } = *entry;
+        if !entry.is_text && self.settings.is_placeholder(text) {
+            return Ok(None);
+        }
+
         let marks = self.settings.decimal_mark(self.table.comma);
         let infer = || if entry.is_text { FieldType::String } else { type_of(text, marks) };
         let kind = known.or(column.guess).unwrap_or_else(infer);
@@ -340,20 +401,35 @@ impl CsvRowFormat {
         let name = &column.name;
         let reason = match read {
             Ok(Some(Value::Float(value))) if loses_digits(value) => format!(
-                "would lose digits as a float; {} accepts that, and in a new field {} or {} keeps them",
+                "would lose digits as a float; {} accepts that, and in a new field {} keeps them",
                 declare(name, "float"),
-                declare(name, "string"),
-                declare(name, "integer")
+                declare(name, "string")
             ),
             Ok(value) => return Ok(value),
-            Err(reason) => reason,
+            Err(reason) => reason + &type_advice(entry, marks),
         };
         Err(CsvRowError { at: entry.at, reason: format!("{text:?} in column {name:?} {reason}") })
     }
 
-    /// Whether the time of a row can be read.
+    /// Whether the time of a row can be read, apart from its unit and a missing zone.
     pub(super) fn check_time(&self, row: &str) -> Result<(), CsvRowError> {
-        self.with_entries(row, |entries| self.instants(entries, Precision::Nanoseconds).map(drop))
+        self.check_time_with(&self.settings.times.assuming_utc(), row)
+    }
+
+    /// Whether `parser` can read the time of a row, apart from its unit.
+    pub(super) fn check_time_with(
+        &self,
+        parser: &CsvTimeParser,
+        row: &str,
+    ) -> Result<(), CsvRowError> {
+        self.with_entries(row, |entries| {
+            instants(entries, parser, Precision::Nanoseconds).map(drop)
+        })
+    }
+
+    /// Whether the time of a valid row names no zone.
+    pub(super) fn lacks_zone(&self, row: &str) -> bool {
+        self.check_time_with(&self.settings.times.needing_zone(), row).is_err()
     }
 
     /// A hash of the cells that identify a row's series, and the two instants that its time may
@@ -371,7 +447,7 @@ impl CsvRowFormat {
                 ),
             });
             let hash = key.fold(0, |hash, entry| xxh3_64_with_seed(entry.text.as_bytes(), hash));
-            Ok((hash, self.instants(entries, self.settings.precision)?))
+            Ok((hash, instants(entries, &self.settings.times, self.settings.precision)?))
         });
         read.ok()
     }
@@ -418,7 +494,19 @@ impl CsvRowFormat {
         line: usize,
         unit: Precision,
     ) -> Result<i64, CsvRowError> {
-        let [first, second] = self.instants(entries, unit)?;
+        let [first, second] = instants(entries, &self.settings.times, unit)?;
+        let time_entry = || entries.iter().find(|entry| entry.column.role == ColumnRole::Time);
+        if self.table.assumptions.unit == TimeUnit::Recent
+            && first < YEAR
+            && let Some(entry) = time_entry()
+            && let Some(likely) = likely_unit(entry.text)
+        {
+            return Err(CsvRowError {
+                at: entry.at,
+                reason: describe_unit(entry.text, likely, true),
+            });
+        }
+
         let advice = match (self.settings.repeated_hour(), &*self.repeated_hour_times) {
             _ if first == second => return Ok(first),
             (Some(RepeatedHour::First), _) => return Ok(first),
@@ -430,53 +518,65 @@ impl CsvRowFormat {
                      {MAX_SERIES} series; --tags names the columns that tell series apart"
                 ),
             },
-            (None, _) => "--repeated-hour order tells the two apart by the order of the rows, and \
-                          --repeated-hour first or second takes one of them"
+            (None, _) => "--repeated-hour order tells the two apart by the order of the rows; if \
+                          the input has only one of the two passes, give first or second instead"
                 .to_owned(),
         };
-        let at =
-            entries.iter().find(|entry| entry.column.role == ColumnRole::Time).map_or(0, |p| p.at);
         Err(CsvRowError {
-            at,
+            at: time_entry().map_or(0, |entry| entry.at),
             reason: format!(
                 "this local time occurred twice that day, because of a clock change; {advice}"
             ),
         })
     }
+}
 
-    /// The earlier and the later instant that a row's time may mean.
-    fn instants(
-        &self,
-        entries: &[ColumnEntry<'_>],
-        unit: Precision,
-    ) -> Result<[i64; 2], CsvRowError> {
-        let all = entries.iter().filter(|entry| entry.column.role == ColumnRole::Time);
-        let at = all.clone().next().map_or(0, |entry| entry.at);
-        let mut time_cells: Vec<&ColumnEntry<'_>> =
-            all.filter(|entry| !entry.text.is_empty()).collect();
-        if time_cells.is_empty() {
-            return Err(CsvRowError { at, reason: "the row has no time".to_owned() });
-        }
-        let read = |time_cells: &[&ColumnEntry<'_>]| {
-            let layout = join_time_columns(time_cells, |entry| &entry.column.format);
-            self.settings.times.read(
-                &join_time_columns(time_cells, |entry| entry.text),
-                layout.trim(),
-                unit,
-            )
-        };
-        // The clock time may come before the date in the row, and a pattern may expect either
-        // order.
-        let is_clock =
-            |entry: &ColumnEntry<'_>| entry.text.bytes().take(3).any(|byte| byte == b':');
-        let has_format = self.settings.times.has_format();
-        time_cells.sort_by_key(|entry| (!has_format && is_clock(entry), entry.column.part));
-        let time = read(&time_cells).or_else(|reason| {
-            time_cells.sort_by_key(|entry| is_clock(entry));
-            read(&time_cells).map_err(|_| reason)
-        });
-        time.map_err(|reason| CsvRowError { at, reason })
+/// The earlier and the later instant that a row's time may mean.
+fn instants(
+    entries: &[ColumnEntry<'_>],
+    parser: &CsvTimeParser,
+    unit: Precision,
+) -> Result<[i64; 2], CsvRowError> {
+    let all = entries.iter().filter(|entry| entry.column.role == ColumnRole::Time);
+    let at = all.clone().next().map_or(0, |entry| entry.at);
+    let mut time_cells: Vec<&ColumnEntry<'_>> =
+        all.filter(|entry| !entry.text.is_empty()).collect();
+    if time_cells.is_empty() {
+        return Err(CsvRowError { at, reason: "the row has no time".to_owned() });
     }
+    let read = |time_cells: &[&ColumnEntry<'_>]| {
+        let layout = join_time_columns(time_cells, |entry| &entry.column.format);
+        parser.read(&join_time_columns(time_cells, |entry| entry.text), layout.trim(), unit)
+    };
+    // The clock time may come before the date in the row, and a pattern may expect either
+    // order.
+    let is_clock = |entry: &ColumnEntry<'_>| entry.text.bytes().take(3).any(|byte| byte == b':');
+    let has_format = parser.has_format();
+    time_cells.sort_by_key(|entry| (!has_format && is_clock(entry), entry.column.part));
+    let time = read(&time_cells).or_else(|reason| {
+        time_cells.sort_by_key(|entry| is_clock(entry));
+        read(&time_cells).map_err(|_| reason)
+    });
+    time.map_err(|reason| CsvRowError { at, reason })
+}
+
+/// The options for a cell that does not fit the type of its column, in words that follow the
+/// reason.
+fn type_advice(entry: &ColumnEntry<'_>, marks: DecimalMark) -> String {
+    let ColumnEntry { column, text, .. } = *entry;
+    let is_wide = matches!(column.role, ColumnRole::Field(_));
+    let retype =
+        |kind| is_wide.then(|| format!("in a new field {} stores it", declare(&column.name, kind)));
+
+    let remedies = match number(text, marks) {
+        ParsedNumber::Ambiguous | ParsedNumber::Missing => [None, None],
+        ParsedNumber::Is(_) if column.guess != Some(FieldType::Boolean) => [None, retype("float")],
+        ParsedNumber::Is(_) | ParsedNumber::Not => {
+            let omit = missing_option(text).map(|option| format!("{option} leaves the cell out"));
+            [omit, retype("string")]
+        }
+    };
+    remedies.into_iter().flatten().map(|remedy| format!("; {remedy}")).collect()
 }
 
 /// Joins one text from each time column, with spaces between them.

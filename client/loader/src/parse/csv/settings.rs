@@ -9,6 +9,7 @@ use quorate_protocol::{line::Precision, map::Database, schema::FieldType, shell}
 use super::{
     annotations::ColumnType,
     header::{ColumnRole, CsvColumn},
+    names,
     number::DecimalMark,
     options::{CsvOptions, RepeatedHour},
     query_output::unguard,
@@ -20,10 +21,16 @@ use super::{
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct CsvSettings {
     options: CsvOptions,
-    /// The columns that `--columns` and `--tags` declare.
-    roles: Vec<(String, ColumnType)>,
+    /// The columns that `--columns` declares.
+    declared: Vec<(String, ColumnType)>,
+    /// The names in `--tags`, `--time` and `--header`; see [`Self::for_header`].
+    tag_names: Vec<String>,
+    time_names: Vec<String>,
+    header_names: Vec<String>,
     /// The unit of numeric times, unless `times` has its own unit.
     pub(super) precision: Precision,
+    /// Whether the user has chosen `precision`.
+    pub(super) is_precision_given: bool,
     pub(super) times: CsvTimeParser,
     pub(super) separator: Option<u8>,
     /// Whether a comma is the decimal mark.
@@ -41,12 +48,28 @@ impl CsvSettings {
             CsvTimeParser::new(options.time_format.as_deref(), options.timezone.as_deref())?;
         let separator = options.delimiter.as_deref().map(separator).transpose()?;
         let comma = options.decimal.as_deref().map(is_comma).transpose()?;
-        let tags = options.tags.iter().map(|name| {
-            Ok((name.clone(), ColumnType { role: ColumnRole::Tag, format: String::new() }))
-        });
-        let roles = options.columns.iter().map(|text| column(text)).chain(tags);
-        let roles = roles.collect::<Result<_, String>>()?;
-        Ok(Self { options, roles, times, separator, comma, ..Self::default() })
+        Ok(Self {
+            declared: names::with_kinds(&options.columns)?,
+            tag_names: names::unquoted(&options.tags),
+            time_names: names::unquoted(&options.time),
+            header_names: names::unquoted(&options.header),
+            options,
+            times,
+            separator,
+            comma,
+            ..Self::default()
+        })
+    }
+
+    /// The settings for a header with these names. Only the header shows whether a comma in
+    /// `--tags` or `--time` separates two names or belongs to one.
+    pub(super) fn for_header(&self, columns: &[&str]) -> Self {
+        let is_column = |name: &str| columns.iter().any(|column| column.eq_ignore_ascii_case(name));
+        Self {
+            tag_names: names::of_columns(&self.tag_names, is_column),
+            time_names: names::of_columns(&self.time_names, is_column),
+            ..self.clone()
+        }
     }
 
     pub(super) fn measurement(&self) -> Option<&str> {
@@ -55,12 +78,12 @@ impl CsvSettings {
 
     /// The columns that were named for the time.
     pub(super) fn times(&self) -> &[String] {
-        &self.options.time
+        &self.time_names
     }
 
     /// The names of the columns, if the table has no header.
     pub(super) fn header(&self) -> &[String] {
-        &self.options.header
+        &self.header_names
     }
 
     pub(super) fn given_tags(&self) -> &[String] {
@@ -69,6 +92,24 @@ impl CsvSettings {
 
     pub(super) const fn repeated_hour(&self) -> Option<RepeatedHour> {
         self.options.repeated_hour
+    }
+
+    pub(super) const fn has_timezone(&self) -> bool {
+        self.options.timezone.is_some()
+    }
+
+    pub(super) const fn allows_multiline(&self) -> bool {
+        self.options.multiline
+    }
+
+    /// Whether numeric times are nanoseconds only because that is the default.
+    pub(super) fn assumes_nanoseconds(&self) -> bool {
+        !self.is_precision_given && self.precision == Precision::Nanoseconds
+    }
+
+    /// Whether `--missing` names this text.
+    pub(super) fn is_placeholder(&self, text: &str) -> bool {
+        self.options.missing.iter().any(|placeholder| placeholder == text)
     }
 
     /// The decimal mark of a table. `comma` is what its rows have shown, if they have been read.
@@ -81,10 +122,14 @@ impl CsvSettings {
         if self.options.spreadsheet { unguard(text) } else { text }
     }
 
-    /// The type that the options declare for a column.
+    /// The type that the options declare for a column. The last declaration wins, so that an option
+    /// which an error advises can be appended to the command.
     pub(super) fn kind(&self, name: &str) -> Option<&ColumnType> {
-        let named = self.roles.iter().find(|(other, _)| other.eq_ignore_ascii_case(name));
-        named.map(|(_, kind)| kind)
+        static TAG: ColumnType = ColumnType { role: ColumnRole::Tag, format: String::new() };
+
+        let declared = self.declared.iter().rfind(|(other, _)| other.eq_ignore_ascii_case(name));
+        let is_tag = || self.tag_names.iter().any(|other| other.eq_ignore_ascii_case(name));
+        declared.map(|(_, kind)| kind).or_else(|| is_tag().then_some(&TAG))
     }
 
     /// The type that a field has in the database.
@@ -110,7 +155,8 @@ impl CsvSettings {
     pub(super) fn unknown_column(&self, columns: &[CsvColumn]) -> Option<&str> {
         let is_there =
             |name: &str| columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
-        self.roles.iter().map(|(name, _)| name.as_str()).find(|name| !is_there(name))
+        let names = self.declared.iter().map(|(name, _)| name).chain(&self.tag_names);
+        names.map(String::as_str).find(|name| !is_there(name))
     }
 }
 
@@ -119,17 +165,12 @@ pub(super) fn declare(column: &str, kind: &str) -> String {
     shell::option("--columns", column) + "=" + kind
 }
 
-/// Reads `COLUMN=KIND`.
-fn column(text: &str) -> Result<(String, ColumnType), String> {
-    let pair = text.rsplit_once('=');
-    pair.and_then(|(name, kind)| Some((name.to_owned(), ColumnType::read(kind)?))).ok_or_else(
-        || {
-            format!(
-                "--columns {text:?} is not COLUMN=KIND, where KIND is float, integer, unsigned, \
-             boolean, string, tag, measurement, time or ignore"
-            )
-        },
-    )
+/// The option that makes a text a placeholder, for a message; none if the text is too long to be
+/// one, or cannot be pasted.
+pub(super) fn missing_option(text: &str) -> Option<String> {
+    const MAX_PLACEHOLDER_BYTES: usize = 20;
+    let text = shell::pasteable(text.as_bytes())?;
+    (text.len() <= MAX_PLACEHOLDER_BYTES).then(|| shell::option("--missing", text))
 }
 
 fn separator(text: &str) -> Result<u8, String> {

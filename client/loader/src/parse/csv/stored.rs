@@ -92,16 +92,34 @@ impl CsvRowFormat {
         CellMeaning::New
     }
 
+    /// Whether the database makes a tag or a string of the cell at this position.
+    pub(super) fn stores_as_text(&self, row: &str, at: usize) -> bool {
+        let found = self.with_entries(row, |entries| {
+            let measurement = self.measurement(entries)?;
+            let entry =
+                entries.get(at).filter(|entry| entry.column.role == ColumnRole::Field(None));
+            Ok(entry.is_some_and(|entry| match self.stored(measurement, entries, entry) {
+                CellMeaning::Field(kind) => kind == FieldType::String,
+                CellMeaning::Tag(_) | CellMeaning::RepeatedTag => true,
+                CellMeaning::New => false,
+            }))
+        });
+        found.unwrap_or_default()
+    }
+
     /// Whether a column may have been a tag, because the table is a result of InfluxQL and nothing
     /// declares the column.
     pub(crate) fn may_be_tag(&self, name: &[u8]) -> bool {
         let columns = &self.table.columns;
-        // The shell of InfluxDB leaves out the column `tags` if the statement has no `GROUP BY`.
-        let is_from_shell = matches!(&columns[..], [first, second, ..]
-            if first.name == "name" && first.role == ColumnRole::Measurement && second.name == "time");
-
-        (self.table.is_influxql || is_from_shell)
+        (self.table.is_influxql || self.is_from_influx_shell())
             && columns.iter().any(|column| column.is_undeclared && column.name.as_bytes() == name)
+    }
+
+    /// Whether the table is a result from the shell of InfluxDB, which leaves out the column `tags`
+    /// if the statement has no `GROUP BY`.
+    pub(super) fn is_from_influx_shell(&self) -> bool {
+        matches!(&self.table.columns[..], [first, second, ..]
+            if first.name == "name" && first.role == ColumnRole::Measurement && second.name == "time")
     }
 
     /// The columns that `--tags` names.

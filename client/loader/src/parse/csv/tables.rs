@@ -3,6 +3,7 @@
 //!
 //! Invariant: the header is the first row with a time column, and the rows above it are not data. A
 //! new table begins at annotations, or where a row repeats the header, as in concatenated files.
+//! Rows of units directly under a header are not data either.
 
 use std::{ops::Range, sync::Arc};
 
@@ -12,7 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     annotations::{CsvAnnotations, HeaderCell},
+    assumptions::Assumptions,
     cells::{cells, quote},
+    first_rows::check_losses,
     guess::complete,
     header::{ColumnRole, columns, is_influxql},
     options::RepeatedHour,
@@ -22,6 +25,7 @@ use super::{
     settings::CsvSettings,
     stored::TagLookup,
     time::is_plain_date,
+    units::MAX_UNIT_ROWS,
 };
 use crate::parse::{
     chunk::{ChunkFormat, LineChunk},
@@ -44,6 +48,17 @@ pub(crate) struct TableContext {
     separator: Option<u8>,
     #[serde(default)]
     order: RepeatedHourOrder,
+    /// How many of the next rows may still be rows of units; zero after the first row of data.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    unit_rows_left: u8,
+    /// Whether times without a zone are refused. A load that has begun to read them as UTC
+    /// continues so on any machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    needs_zone: bool,
+}
+
+const fn is_zero(count: &u8) -> bool {
+    *count == 0
 }
 
 /// Consecutive rows of one table within a chunk.
@@ -66,11 +81,17 @@ pub(crate) struct CsvTables {
     dated_row_before_header: Option<String>,
     /// The warning about numbers that become text. An input gets only one.
     symbol_warning: Option<String>,
+    /// The first row of units, until a note has named it.
+    unit_row: Option<String>,
+    /// Whether earlier chunks had rows of data.
+    has_rows: bool,
 }
 
 impl CsvTables {
     pub(crate) fn new(settings: CsvSettings) -> Self {
-        Self { settings: Arc::new(settings), ..Self::default() }
+        let needs_zone = settings.times.needs_zone();
+        let heading = TableContext { needs_zone, ..TableContext::default() };
+        Self { settings: Arc::new(settings), heading, ..Self::default() }
     }
 
     /// Sets the target database, whose existing fields keep their types.
@@ -89,6 +110,11 @@ impl CsvTables {
         Arc::make_mut(&mut self.settings).precision = precision;
     }
 
+    /// Records that the user has chosen the unit of numeric times, so that it is not checked.
+    pub(crate) fn trust_precision(&mut self) {
+        Arc::make_mut(&mut self.settings).is_precision_given = true;
+    }
+
     /// The form of rows whose table is not known yet.
     pub(crate) fn form(&self) -> ChunkFormat {
         ChunkFormat::Rows(CsvRowFormat::new(Arc::default(), &self.settings))
@@ -96,6 +122,10 @@ impl CsvTables {
 
     pub(crate) fn resume(&mut self, heading: &TableContext) {
         self.heading = heading.clone();
+        self.has_rows = heading.table.as_ref().is_some_and(|table| table.comma.is_some());
+        if !heading.needs_zone {
+            Arc::make_mut(&mut self.settings).times = self.settings.times.assuming_utc();
+        }
     }
 
     /// The context for a checkpoint; none while no header or annotation has been read.
@@ -142,10 +172,25 @@ impl CsvTables {
                 if before.symbol_warning.is_none() {
                     notes.extend(self.symbol_warning.clone());
                 }
+                if let Some(row) = self.unit_row.take() {
+                    notes.push(format!(
+                        "rows of units under the header are skipped, such as {row:?}"
+                    ));
+                }
+                self.has_rows |= chunks.iter().any(|chunk| {
+                    matches!(&chunk.format, ChunkFormat::Rows(rows) if rows.table.comma.is_some())
+                });
                 SelectedLines { chunks, notes, stop: None }
             }
-            Err(reason) => {
+            Err(mut reason) => {
                 *self = before;
+                if self.has_rows {
+                    reason = format!(
+                        "{reason}. The rows before line {line} are loaded as they were read, and \
+                         the others are not. A new load of the whole input replaces wrong values, \
+                         but points with wrong times have to be deleted"
+                    );
+                }
                 SelectedLines {
                     stop: Some(LoadStop { before: Vec::new(), line, reason }),
                     ..SelectedLines::default()
@@ -156,7 +201,12 @@ impl CsvTables {
 
     /// Splits a chunk into chunks of data rows, each of one table.
     fn divide(&mut self, mut chunk: LineChunk) -> Result<Vec<LineChunk>, String> {
-        let only = self.heading.table.clone().filter(|table| has_only_data(&chunk.text, table));
+        let is_past_units = self.heading.unit_rows_left == 0;
+        let only = self
+            .heading
+            .table
+            .clone()
+            .filter(|table| is_past_units && has_only_data(&chunk.text, table));
         if let Some(table) = only {
             self.heading.table = Some(self.complete(table, &mut chunk)?);
             return Ok(vec![chunk]);
@@ -188,11 +238,15 @@ impl CsvTables {
         let mut row_runs: Vec<RowRun> = Vec::new();
         for (range, line) in chunk.lines() {
             let row = String::from_utf8_lossy(chunk.text.get(range.clone()).unwrap_or_default());
-            let is_data = self.is_data(row.trim_end_matches('\n'));
+            let row = row.trim_end_matches('\n');
+            let is_data = self.is_data(row);
             if !is_data.map_err(|reason| format!("line {line}: {reason}"))? {
                 continue;
             }
             let Some(table) = self.heading.table.clone() else { continue };
+            if self.skips_units(&table, row, chunk.text.get(range.end..).unwrap_or_default()) {
+                continue;
+            }
             match row_runs.last_mut() {
                 Some(last) if last.range.end == range.start && Arc::ptr_eq(&last.table, &table) => {
                     last.range.end = range.end;
@@ -203,6 +257,21 @@ impl CsvTables {
         Ok(row_runs)
     }
 
+    /// Whether a row is skipped as a row of units. `later` is the text that follows it.
+    fn skips_units(&mut self, table: &Arc<CsvTable>, row: &str, later: &[u8]) -> bool {
+        if self.heading.unit_rows_left == 0 || table.is_blank(row) {
+            return false;
+        }
+        if !CsvRowFormat::new(Arc::clone(table), &self.settings).is_unit_row(row, later) {
+            self.heading.unit_rows_left = 0;
+            return false;
+        }
+
+        self.heading.unit_rows_left -= 1;
+        self.unit_row.get_or_insert_with(|| row.chars().take(100).collect());
+        true
+    }
+
     /// Assigns a chunk to this table, and infers the table's unknown types from its rows.
     fn complete(
         &mut self,
@@ -210,7 +279,12 @@ impl CsvTables {
         chunk: &mut LineChunk,
     ) -> Result<Arc<CsvTable>, String> {
         let mut rows = CsvRowFormat::new(table, &self.settings);
+        rows.is_first = !self.has_rows;
         chunk.format = ChunkFormat::Rows(rows.clone());
+        if rows.is_first {
+            check_losses(&rows, chunk)?;
+        }
+
         if let Some(table) = complete(&rows, chunk, &mut self.symbol_warning)? {
             rows.table = Arc::new(table);
             chunk.format = ChunkFormat::Rows(rows.clone());
@@ -284,6 +358,8 @@ impl CsvTables {
         };
         let columns = columns?;
         self.heading.annotations = CsvAnnotations::default();
+        self.heading.unit_rows_left = MAX_UNIT_ROWS;
+
         // If the columns are the same as before, their inferred types are kept.
         if !self.heading.table.as_ref().is_some_and(|table| table.has_same(separator, &columns)) {
             let table = CsvTable {
@@ -292,6 +368,7 @@ impl CsvTables {
                 columns,
                 comma: None,
                 is_query_output: query_output::is_header(row),
+                assumptions: Assumptions::default(),
             };
             self.heading.table = Some(Arc::new(table));
         }

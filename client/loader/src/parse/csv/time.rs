@@ -60,8 +60,29 @@ impl CsvTimeFormat {
 
 impl CsvTimeParser {
     pub(super) fn new(format: Option<&str>, zone: Option<&str>) -> Result<Self, String> {
-        let zone = zone.map_or(Ok(DefaultTimeZone::default()), str::parse)?;
+        let zone = zone.map_or_else(|| Ok(DefaultTimeZone::without_option()), str::parse)?;
         Ok(Self { format: format.map(CsvTimeFormat::new).transpose()?, zone })
+    }
+
+    /// Whether times without a zone are refused.
+    pub(super) const fn needs_zone(&self) -> bool {
+        matches!(self.zone, DefaultTimeZone::Unknown(_))
+    }
+
+    /// A parser that refuses times without a zone.
+    pub(super) fn needing_zone(&self) -> Self {
+        Self { zone: DefaultTimeZone::Unknown(None), ..self.clone() }
+    }
+
+    /// A parser that takes times without a zone for UTC, unless an option gives their zone.
+    pub(super) fn assuming_utc(&self) -> Self {
+        let zone = if self.needs_zone() { DefaultTimeZone::default() } else { self.zone };
+        Self { zone, ..self.clone() }
+    }
+
+    /// A parser for times that are written in this pattern.
+    pub(super) fn with_pattern(&self, pattern: &str) -> Self {
+        Self { format: Some(CsvTimeFormat::Pattern(pattern.to_owned())), zone: self.zone }
     }
 
     /// Whether the options give a time format.
@@ -94,9 +115,14 @@ impl CsvTimeParser {
                 })?
             }
             None | Some(CsvTimeFormat::Rfc3339) if is_date(text) => {
+                let unit = match text.len() {
+                    ..=10 => "s",
+                    11..=13 => "ms",
+                    _ => "us",
+                };
                 return Err(format!(
                     "the time {text:?} may be a date or a number; --time-format '{}' or --time-format \
-                     s says which",
+                     {unit} says which",
                     &"%Y%m%d%H%M%S"[..text.len() - 2]
                 ));
             }
@@ -118,8 +144,8 @@ impl CsvTimeParser {
     fn infer(&self, text: &str) -> Result<PossibleInstants, String> {
         let unclear = || {
             format!(
-                "the time {text:?} is ambiguous or in an unknown format; --time-format '%d/%m/%Y \
-                 %H:%M' or the like says how"
+                "the time {text:?} is ambiguous or in an unknown format; --time-format PATTERN \
+                 says how it is written, with %d, %m, %Y, %H and %M as in strftime"
             )
         };
         let (day, rest) = text.split_once(['T', 't', ' ']).unwrap_or((text, ""));

@@ -61,7 +61,9 @@ pub(super) fn value(
     }
     let value = match (kind, number) {
         (FieldType::Boolean, _) => boolean(text).map(Value::Boolean),
-        (_, ParsedNumber::Ambiguous) => return Err(ambiguity(marks).to_owned()),
+        (_, ParsedNumber::Ambiguous) => {
+            return Err(ambiguity([text].into_iter(), marks.is_given).to_owned());
+        }
         (FieldType::Float, ParsedNumber::Is(value)) => Some(Value::Float(value)),
         (FieldType::Integer, ParsedNumber::Is(value)) => {
             integer(text, value, marks).map(Value::Integer)
@@ -74,13 +76,33 @@ pub(super) fn value(
     value.map_or_else(wrong, |value| Ok(Some(value)))
 }
 
-/// Explains why a number is ambiguous, in words that follow the number in a sentence.
-pub(super) const fn ambiguity(marks: DecimalMark) -> &'static str {
-    if marks.is_given {
-        "has a separator that does not match --decimal, and does not separate thousands"
-    } else {
-        "may be read in two ways; --decimal ',' or --decimal '.' says which mark comes before the \
-         decimals"
+/// Explains why a number is ambiguous, in words that follow the number in a sentence. The advice
+/// names only the decimal marks that read all numbers among `cells`.
+pub(super) fn ambiguity<'t>(cells: impl Iterator<Item = &'t str>, is_given: bool) -> &'static str {
+    if is_given {
+        return "has a separator that does not match --decimal, and does not separate thousands";
+    }
+
+    let mut point_fits = true;
+    let mut comma_fits = true;
+    for text in cells {
+        let reads = |comma| {
+            matches!(number(text, DecimalMark { comma, is_given: true }), ParsedNumber::Is(_))
+        };
+        point_fits &= reads(false) || !reads(true);
+        comma_fits &= reads(true) || !reads(false);
+    }
+
+    match (point_fits, comma_fits) {
+        (true, true) => {
+            "may be read in two ways; --decimal ',' or --decimal '.' says which mark comes before \
+             the decimals"
+        }
+        (true, false) => "seems to need a decimal point; --decimal '.' sets it for all numbers",
+        (false, true) => "seems to need a decimal comma; --decimal ',' sets it for all numbers",
+        (false, false) => {
+            "cannot be read, because some numbers have a decimal point and others a decimal comma"
+        }
     }
 }
 

@@ -1,11 +1,14 @@
 //! Converts a local time into an instant.
 //!
 //! Invariant: a zone that a time names is never ignored. An abbreviation such as `CST` has several
-//! meanings, so it counts only if it agrees with `--timezone`.
+//! meanings, so it counts only if it agrees with `--timezone`. A time without a zone is taken for
+//! UTC only on a machine in UTC.
 
-use std::str::FromStr;
+use std::{env, fs, str::FromStr};
 
-use chrono::{DateTime, FixedOffset, LocalResult, NaiveDateTime, Offset, TimeZone, Utc};
+use chrono::{
+    DateTime, FixedOffset, Local, LocalResult, NaiveDateTime, Offset, TimeDelta, TimeZone, Utc,
+};
 use chrono_tz::{OffsetName, TZ_VARIANTS, Tz};
 
 /// The earlier and the later instant that a local time may mean. They differ only in the hour that
@@ -17,6 +20,8 @@ pub(super) type PossibleInstants = [DateTime<Utc>; 2];
 pub(super) enum DefaultTimeZone {
     Offset(FixedOffset),
     Named(Tz),
+    /// Such times are refused. The zone of the machine is suggested, if its name is known.
+    Unknown(Option<Tz>),
 }
 
 impl Default for DefaultTimeZone {
@@ -38,11 +43,37 @@ impl FromStr for DefaultTimeZone {
 }
 
 impl DefaultTimeZone {
+    /// The zone if no option gives one. On a machine that is not in UTC, a file may as well have
+    /// local times as times in UTC.
+    pub(super) fn without_option() -> Self {
+        // The system may lack the rules of a zone that it names, as many containers do.
+        let named = zone_of_machine();
+        let offset_at = |time: DateTime<Utc>| match named {
+            Some(zone) => time.with_timezone(&zone).offset().fix(),
+            None => *time.with_timezone(&Local).offset(),
+        };
+
+        // A zone such as that of London differs from UTC only for a part of the year.
+        let now = Utc::now();
+        let mut quarters = (0..4).map(|quarter| now - TimeDelta::days(91 * quarter));
+        let is_utc = quarters.all(|time| offset_at(time).local_minus_utc() == 0);
+
+        // Unit tests must not depend on the machine that runs them.
+        if is_utc || cfg!(test) { Self::default() } else { Self::Unknown(named) }
+    }
+
     /// The instants of a local time in this zone.
     pub(super) fn at(self, local: NaiveDateTime) -> Result<PossibleInstants, String> {
         let found = match self {
             Self::Offset(offset) => offset.from_local_datetime(&local).map(|time| time.to_utc()),
             Self::Named(zone) => zone.from_local_datetime(&local).map(|time| time.to_utc()),
+            Self::Unknown(suggested) => {
+                return Err(format!(
+                    "the time {local} has no zone, and this machine is not in UTC; --timezone {} \
+                     reads local times, and --timezone UTC reads times in UTC",
+                    suggested.map_or("ZONE", |zone| zone.name())
+                ));
+            }
         };
         match found {
             LocalResult::Single(time) => Ok([time; 2]),
@@ -83,14 +114,23 @@ impl DefaultTimeZone {
                     TZ_VARIANTS.iter().filter_map(|tz| instant_with_abbreviation(*tz, local, name));
                 times.find(|time| time.offset().fix() == offset).map(|time| time.to_utc())
             }
+            Self::Unknown(_) => None,
         };
         time.map(|time| [time; 2]).ok_or_else(|| {
             format!(
                 "{local} is followed by {name:?}, and an abbreviation does not identify a time \
-                 zone; --timezone Europe/Berlin or the like names the zone that uses it on that day"
+                 zone; --timezone ZONE names the zone that uses it on that day, such as \
+                 Europe/Berlin for CET"
             )
         })
     }
+}
+
+/// The zone that the variable `TZ` or the link `/etc/localtime` names.
+fn zone_of_machine() -> Option<Tz> {
+    let linked = || Some(fs::read_link("/etc/localtime").ok()?.to_str()?.to_owned());
+    let name = env::var("TZ").ok().or_else(linked)?;
+    name.trim_start_matches(':').rsplit("zoneinfo/").next()?.parse().ok()
 }
 
 /// The instant at which the clocks of a zone showed this time with this abbreviation.

@@ -47,6 +47,11 @@ fn what_would_be_misread_ends_the_load_with_the_way_out() {
         ("", "#datatype dateTime,dobule\ntime,v\n1,1\n", "--columns v=KIND"),
         ("", "#timezone +0200\ntime,v\n1,1\n", "--timezone"),
         ("--decimal .", "time;v\n1;20,5\n", "does not match --decimal"),
+        ("", "time,,b\n1,,2\n2,17.5,3\n", "line 3: column 2 has the value \"17.5\", but no name"),
+        ("", "time,note,v\n1,\"5 inch,1\n2,pipe 5\",2\n", "line 2: a quote makes one cell"),
+        ("", "time,site,v\n1,a,1\n1,b,2\n", "other values; --tags site tells"),
+        ("", "time,id,v\n1,7,1\n1,8,2\n2,7,3\n2,8,4\n", "--tags id tells"),
+        ("", "time,v\n1,1\n1,2\n", "line 3: the row has the tags and the time of an earlier row"),
     ] {
         let loaded = table(flags, text);
         assert!(loaded.points.is_empty(), "{text}: {loaded:?}");
@@ -145,10 +150,10 @@ fn a_stray_quote_costs_its_own_row_only() {
 #[test]
 fn nothing_is_left_out_without_a_word() {
     for (text, note) in [
-        ("time,,b\n1,,2\n2,17.5,3\n", "column 2 has no name"),
+        ("time,v\ns,kWh\n1,2\n", "rows of units under the header are skipped, such as \"s,kWh\""),
+        ("time,s,v\n1,a,1\n2,--,2\n", "only dashes in column \"s\""),
         ("time,v\n1,\n2,3\n", "without a value"),
         ("2024-01-01,1\ntime,v\n2024-01-02,2\n", "\"2024-01-01,1\" comes before the header"),
-        ("time,note,v\n1,\"5 inch,1\n2,pipe 5\",2\n", "a quote in line 2"),
     ] {
         let loaded = table("", text);
         assert!(matches!(&loaded.notes[..], [only] if only.contains(note)), "{text}: {loaded:?}");
@@ -178,15 +183,18 @@ fn an_empty_tag_is_left_out_and_the_others_stay() {
 }
 
 #[test]
-fn rows_that_replace_those_of_earlier_batches_are_counted() {
-    let input = open(&words(""), b"time,site,v\n1,a,1\n2,a,1\n3,a,1\n1,b,1\n2,b,1\n");
-    let mut batches = start(input, BatchSize::new(Some(2)), Options::default()).unwrap();
-    let batches = std::iter::from_fn(|| batches.blocking_recv());
-    assert_eq!(batches.map(|parsed| parsed.unwrap().repeated).sum::<usize>(), 2);
+fn rows_that_would_replace_values_of_earlier_batches_are_rejected() {
+    let text = b"time,a,b\n1,1,\n2,2,2\n1,1.0,\n1,,5\nnever,1,1\n2,2,3\n3,3,3\n1,,6\n";
+    let loaded = load(open(&words(""), text), 3, &InputCheckpoint::start(), |_, _| {});
+
+    assert_eq!(loaded.points, ["m a=1 1", "m a=2,b=2 2", "m a=1 1", "m b=5 1", "m a=3,b=3 3"]);
+    let lines: Vec<_> = loaded.errors.iter().filter_map(|error| error.split(':').next()).collect();
+    assert_eq!((lines, &loaded.stopped), (vec!["6", "7", "9"], &None));
+    assert!(loaded.errors[1].contains("but other values; --tags"), "{loaded:?}");
 }
 
 #[test]
-fn rows_that_replace_those_of_another_annotated_table_are_counted() {
+fn rows_that_would_replace_those_of_another_annotated_table_are_rejected() {
     let table = |(result, columns, cells)| {
         format!(
             "#default,{result},,,,,\n,result,table,_time,_measurement,{columns}\n\
@@ -197,11 +205,14 @@ fn rows_that_replace_those_of_another_annotated_table_are_counted() {
     let tables =
         [("min", long, "t,1"), ("min", long, "u,1"), ("max", long, "t,9"), ("wide", "t,u", "5,5")];
     let text = tables.map(table).concat();
-    for (flags, lines, expected) in [("", 1, 2), ("", 100, 2), ("--tags result", 100, 0)] {
+    for (flags, lines, expected) in [("", 1, 2), ("", 4, 2), ("--tags result", 100, 0)] {
         let input = open(&words(flags), text.as_bytes());
         let mut batches = start(input, BatchSize::new(Some(lines)), Options::default()).unwrap();
         let batches = std::iter::from_fn(|| batches.blocking_recv());
         let repeated: usize = batches.map(|parsed| parsed.unwrap().repeated).sum();
         assert_eq!(repeated, expected, "{flags} in batches of {lines}");
     }
+
+    let stopped = read_once(&words(""), text.as_bytes()).stopped.unwrap();
+    assert!(stopped.contains("--tags result tells them apart"), "{stopped}");
 }

@@ -1,3 +1,5 @@
+mod later_rows;
+
 use quorate_protocol::{
     batch::Batch,
     id::{DatabaseId, FieldId, PolicyId},
@@ -7,7 +9,7 @@ use quorate_protocol::{
 };
 
 use super::*;
-use crate::parse::cutter::ChunkCutter;
+use crate::parse::{csv::CsvOptions, cutter::ChunkCutter};
 
 /// Reads a table in batches of `lines` rows, and resumes from a checkpoint after each batch.
 /// Returns the points in canonical form, the reasons of rejected rows, and the error that ended the
@@ -19,7 +21,7 @@ fn read_in(
 ) -> (Vec<String>, Vec<String>, Option<String>) {
     let mut points = Vec::new();
     let mut errors = Vec::new();
-    let mut heading = TableContext::default();
+    let mut heading = tables.heading.clone();
     let mut cutter = ChunkCutter::new(tables.form().scan()).at(1, tables.form());
     cutter.push(text.as_bytes());
 
@@ -41,7 +43,10 @@ fn read_in(
         if let Some(stop) = selection.stop {
             return (points, errors, Some(stop.reason));
         }
-        heading = tables.checkpoint_context().cloned().unwrap_or_default();
+
+        // The context goes through JSON, as it does in the state file.
+        let stored = serde_json::to_string(&tables.heading).unwrap();
+        heading = serde_json::from_str(&stored).unwrap();
     }
     (points, errors, None)
 }
@@ -343,4 +348,81 @@ fn a_time_column_without_a_name_gets_its_option() {
 
     let words = ["--measurement", "m", "--time", ""];
     assert_eq!(points(&words, text), ["m temp=21.5 1704067200000000000"]);
+}
+
+#[test]
+fn dashes_are_missing_values_and_decide_no_type() {
+    let m = ["--measurement", "m"];
+    let text = "time,a,b\n1,1,--\n2,---,\u{2014}\n3,3,12.5\n";
+    for lines in [1, 2, 100] {
+        let expected = vec!["m a=1 1".to_owned(), "m a=3,b=12.5 3".to_owned()];
+        assert_eq!(read_in(&tables(&m), text, lines), (expected, vec![], None));
+    }
+
+    let text = "time,wind,v\n1,NE,1\n2,--,2\n";
+    assert_eq!(points(&m, text), ["m v=1,wind=\"NE\" 1", "m v=2 2"]);
+    let declared = ["--measurement", "m", "--columns", "wind=string"];
+    assert_eq!(points(&declared, text)[1], "m v=2,wind=\"--\" 2");
+    assert_eq!(points(&[], "name,tags,time,s\nm,,1,a\nm,,2,--\n")[1], "m s=\"--\" 2");
+}
+
+#[test]
+fn a_named_placeholder_costs_its_cell_and_never_a_tag() {
+    let options = CsvOptions::new().measurement("m").missing(["MM", "-9999"]);
+    let mut tables = CsvTables::new(CsvSettings::new(options).unwrap());
+    tables.set_tags(TagLookup::new(|_, key| key == "id"));
+    let text = "time,id,a,b,\n1,MM,1,MM,MM\n2,x,-9999,2,\n";
+    for lines in [2, 100] {
+        let expected = vec!["m,id=MM a=1 1".to_owned(), "m,id=x b=2 2".to_owned()];
+        assert_eq!(read_in(&tables, text, lines), (expected, vec![], None));
+    }
+}
+
+#[test]
+fn rows_of_units_are_skipped_under_each_header() {
+    let head = "time,n,air\nTS,1,\"\u{b0}C\"\n\n,,Avg\n";
+    let text = format!("{head}1,1,-2.5\n{head}2,2,NAN\n");
+    for lines in [1, 2, 3, 100] {
+        let expected = vec!["m air=-2.5,n=1 1".to_owned(), "m n=2 2".to_owned()];
+        assert_eq!(
+            read_in(&tables(&["--measurement", "m"]), &text, lines),
+            (expected, vec![], None)
+        );
+    }
+}
+
+#[test]
+fn a_row_of_data_without_a_time_is_rejected_and_decides_no_type() {
+    for (text, expected) in [
+        ("time,a,b\n,x,5\n1,1,2\n", "m a=1,b=2 1"),
+        ("time,a,b\n,start,\n1,stop,2\n", "m a=\"stop\",b=2 1"),
+        ("time,a\n2024-13-45,x\n1,1\n", "m a=1 1"),
+        ("time,a\n1,1\nTotal,none yet\n", "m a=1 1"),
+    ] {
+        let (points, errors, stopped) = read_in(&tables(&["--measurement", "m"]), text, 100);
+        assert_eq!((points, stopped), (vec![expected.to_owned()], None));
+        assert!(matches!(&errors[..], [only] if only.contains("time")), "{errors:?}");
+    }
+}
+
+#[test]
+fn a_name_with_a_comma_can_be_given_to_every_option() {
+    let header = "#,\"Date Time, GMT\",\"site, a\",\"Temp, C\",Temp\n";
+    let row = "7,5,north,20,3\n";
+    let expected = [r"m,site\,\ a=north #=7,Temp=3i,Temp\,\ C=20i 5"];
+    let words = [
+        ["--measurement", "m"],
+        ["--time", "Date Time, GMT"],
+        ["--tags", "site, a"],
+        ["--columns", "Temp, C=integer,Temp=integer"],
+    ];
+    let words = words.as_flattened();
+    assert_eq!(points(words, &format!("{header}{row}")), expected);
+    assert_eq!(points(&[words, &["--header", header.trim_end()]].concat(), row), expected);
+
+    // Quotes decide if the pieces are columns too.
+    let text = "time,a,b,\"a,b\",v\n1,1,2,3,4\n";
+    let with_tags = |tags| points(&["--measurement", "m", "--tags", tags], text);
+    assert_eq!(with_tags("a,b"), [r"m,a=1,b=2 a\,b=3,v=4 1"]);
+    assert_eq!(with_tags("\"a,b\",a"), [r"m,a=1,a\,b=3 b=2,v=4 1"]);
 }
