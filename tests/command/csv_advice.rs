@@ -57,7 +57,7 @@ const CASES: [(&str, &str, &[&str]); 27] = [
     ]),
 ];
 
-/// Whether a dry run succeeds, and its messages in one line.
+/// Whether a dry run succeeds, and its messages without the warnings.
 async fn load(flags: &str, table: &str) -> (bool, String) {
     let line = format!(
         "\"$0\" write db --dry-run --format csv --measurement m {flags} <<'END'\n{table}\nEND"
@@ -70,7 +70,8 @@ async fn load(flags: &str, table: &str) -> (bool, String) {
         .await
         .unwrap();
     let said = String::from_utf8(ended.stderr).unwrap();
-    (ended.status.success(), said.split_whitespace().collect::<Vec<_>>().join(" "))
+    let errors: Vec<&str> = said.lines().filter(|line| !line.starts_with("warning: ")).collect();
+    (ended.status.success(), errors.join(" "))
 }
 
 #[test]
@@ -83,7 +84,7 @@ fn every_advised_option_makes_the_load_succeed() {
             let mut rest = said.replace("--rejects FILE", "");
             for option in options {
                 assert!(rest.contains(option), "{option} is not in: {said}");
-                rest = rest.replacen(option, "", 1);
+                rest = rest.replace(option, "");
 
                 let (succeeded, said) = load(&format!("{flags} {option}"), table).await;
                 assert!(succeeded, "{table} with {option}: {said}");

@@ -133,11 +133,13 @@ pub(super) fn check(
     all: &[(&str, usize)],
 ) -> Result<(), String> {
     let mut evidence = Evidence::default();
+    let needs_whole_numbers = needs_whole_numbers(table);
+    let comma = if table.separator == b',' { b'"' } else { b',' };
     for (row, line) in all {
-        // Between commas, only numbers with a point or in quotes bear on the decimal mark.
+        // Most rows of whole numbers need not be split. Between commas, a decimal comma has quotes.
         let checks_numbers = table.assumptions.decimal_point.is_some()
             && !evidence.has_point
-            && (table.separator != b',' || memchr2(b'.', b'"', row.as_bytes()).is_some());
+            && (needs_whole_numbers || memchr2(b'.', comma, row.as_bytes()).is_some());
         if !checks_numbers && !table.assumptions.concern_times() {
             continue;
         }
@@ -152,6 +154,16 @@ pub(super) fn check(
     check_decimal_point(table, &evidence)?;
     check_day_first(rows, table, &evidence, all)?;
     check_unit(table, &evidence)
+}
+
+/// Whether the table may have points between thousands, and some column has had no number such as
+/// `980` yet.
+fn needs_whole_numbers(table: &CsvTable) -> bool {
+    let Some(samples) = &table.assumptions.decimal_point else { return false };
+    let has_whole = |at: usize| samples.get(&at).is_some_and(|sample| sample.whole.is_some());
+    let mut columns = table.columns.iter().enumerate();
+    matches!(table.separator, b';' | b'\t')
+        && columns.any(|(at, column)| column.may_have_numbers() && !has_whole(at))
 }
 
 impl Evidence {

@@ -87,7 +87,7 @@ pub(super) struct CsvRowError {
 pub(super) struct ColumnEntry<'r> {
     pub(super) column: &'r CsvColumn,
     pub(super) text: &'r str,
-    /// Whether quotes say that the cell is text, even if it is empty or looks like a number.
+    /// Whether a query's result marks the cell as text, even if it is empty or looks like a number.
     pub(super) is_text: bool,
     at: usize,
 }
@@ -458,7 +458,7 @@ impl CsvRowFormat {
         row: &str,
         read: impl FnOnce(&[ColumnEntry<'_>]) -> Result<T, CsvRowError>,
     ) -> Result<T, CsvRowError> {
-        let CsvTable { separator, columns, is_query_output, .. } = &*self.table;
+        let CsvTable { separator, columns, is_query_output, is_influxql, .. } = &*self.table;
         let unclosed = || {
             let reason = "a quote is never closed, or text follows the closing quote; a quote \
                           within a quoted cell is written twice";
@@ -478,10 +478,16 @@ impl CsvRowFormat {
 
         // Spreadsheets leave out empty cells at the end.
         let entries = columns.iter().enumerate().map(|(at, column)| {
-            let is_string = *is_query_output && matches!(column.role, ColumnRole::Field(_));
-            let is_text = is_string && cells.get(at).is_some_and(|cell| cell.is_quoted);
+            let is_quoted = cells.get(at).is_some_and(|cell| cell.is_quoted);
             let cell = cells.get(at).filter(|cell| !cell.text.is_empty());
             let text = cell.map_or(&*column.default, |cell| self.settings.unguarded(&cell.text));
+
+            // A query writes dashes only as text, but people who edit its result type a single one.
+            let is_stored_dashes = (*is_query_output || *is_influxql)
+                && is_dashes(text)
+                && cell.is_some_and(|cell| cell.text != "-");
+            let is_text = matches!(column.role, ColumnRole::Field(_))
+                && ((*is_query_output && is_quoted) || is_stored_dashes);
             ColumnEntry { column, text, is_text, at: cell.map_or(row.len(), |cell| cell.at) }
         });
         read(&entries.collect::<Vec<_>>())

@@ -363,7 +363,9 @@ fn dashes_are_missing_values_and_decide_no_type() {
     assert_eq!(points(&m, text), ["m v=1,wind=\"NE\" 1", "m v=2 2"]);
     let declared = ["--measurement", "m", "--columns", "wind=string"];
     assert_eq!(points(&declared, text)[1], "m v=2,wind=\"--\" 2");
-    assert_eq!(points(&[], "name,tags,time,s\nm,,1,a\nm,,2,--\n")[1], "m s=\"--\" 2");
+    for result in ["name,tags,time,s\nm,,2,--\n", "time,measurement,tags,s\n2,m,,--\n"] {
+        assert_eq!(points(&[], result), ["m s=\"--\" 2"]);
+    }
 }
 
 #[test]
