@@ -142,12 +142,10 @@ fn sample_columns(
     marks: DecimalMark,
 ) -> Vec<ColumnSamples> {
     let mut seen: Vec<ColumnSamples> = open.iter().map(|_| ColumnSamples::default()).collect();
-    for (row, line) in all {
+    for (row, line) in all.iter().filter(|(row, _)| may_have_value(&rows.table, open, row)) {
         // A row that cannot be split into cells is skipped here, and rejected later.
         let _ = rows.with_entries(row, |entries| {
             let measurement = rows.measurement(entries).unwrap_or_default();
-
-            // The time is parsed only if needed, because a column may stay empty to the end.
             let mut has_time = None;
             for (entry, seen) in open.iter().filter_map(|at| entries.get(*at)).zip(&mut seen) {
                 let is_empty = !entry.is_text
@@ -166,6 +164,18 @@ fn sample_columns(
         });
     }
     seen
+}
+
+/// A fast check whether a row may have a value at one of the positions `open`. The column of a
+/// missing sensor stays without a type to the end of the input.
+fn may_have_value(table: &CsvTable, open: &[usize], row: &str) -> bool {
+    let has_default = |at: &usize| table.columns.get(*at).is_some_and(|c| !c.default.is_empty());
+    if row.contains('"') || open.iter().any(has_default) {
+        return true;
+    }
+
+    let mut cells = row.split(char::from(table.separator)).enumerate();
+    cells.any(|(at, text)| open.binary_search(&at).is_ok() && !is_missing(text.trim()))
 }
 
 /// Refuses columns that have both numbers and text. Each advised option covers all such columns.
