@@ -1,55 +1,114 @@
-//! Normalises input text that has byte-order marks, is in UTF-16 or Latin-1, or has Windows line
-//! endings.
+//! Prepares input text for the parser of line protocol: byte-order marks, UTF-16 and the line ends
+//! of Windows.
 //!
 //! Invariants: clean text is passed through byte for byte. The output has as many lines as the
 //! input, so line numbers stay correct. Bytes that are not UTF-8 are left as they are, and the
-//! parser can find them with [`wrong_byte`]. Files go through a [`Decoder`] piece by piece. Texts
-//! in memory, such as HTTP bodies, go through [`clean`].
+//! parser can find them with [`wrong_byte`]. The parser itself takes every byte literally, because
+//! it also reads lines that Quorate has saved, whose names and strings may contain anything.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, ops::Range};
 
-mod decode;
+use encoding_rs::UTF_8;
+use memchr::{memchr, memmem};
+
+use crate::line::line_end;
+
 mod display;
 mod encoding;
-mod line_endings;
 #[cfg(test)]
 mod tests;
 
-pub use decode::Decoder;
 pub use display::{abridged, counted, guard, is_formula};
-use encoding::{BYTE_ORDER_MARK, DetectedEncoding};
 pub use encoding::{Encoding, UnknownEncoding};
-use line_endings::is_from_windows;
 
-/// A whole text is decoded in pieces of this many bytes, because decoding temporarily takes several
-/// times the size of a piece.
-const PIECE_BYTES: usize = 64 << 10;
+/// The byte-order mark U+FEFF in UTF-8.
+#[doc(hidden)]
+pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// Normalises a complete text of line protocol.
 ///
-/// A byte-order mark is removed, and UTF-16 becomes UTF-8. Carriage returns are removed only if the
-/// first line ends with one, as in a text from Windows. Otherwise they are left for the parser to
-/// accept or refuse.
+/// UTF-16 that begins with a byte-order mark becomes UTF-8. Each line loses a byte-order mark at
+/// its start, and carriage returns at its end.
 ///
 /// ```
 /// use quorate_protocol::text::clean;
 ///
-/// assert_eq!(clean(b"a v=1 1\r\na v=2 2\r\n"), &b"a v=1 1\na v=2 2\n"[..]);
-/// assert_eq!(clean(b"a v=1 1\na v=2 2\r\n"), &b"a v=1 1\na v=2 2\r\n"[..]);
+/// assert_eq!(clean(b"a v=1 1\r\na v=2 2\n"), &b"a v=1 1\na v=2 2\n"[..]);
 /// ```
 #[must_use]
 pub fn clean(text: &[u8]) -> Cow<'_, [u8]> {
-    let is_utf8 = encoding::detect(text, Encoding::Auto, true) == Some(DetectedEncoding::Utf8);
-    let content = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
-    if is_utf8 && is_from_windows(content) != Some(true) {
+    let (encoding, content) = split_mark(text);
+    if is_clean(text) {
         return Cow::Borrowed(content);
     }
-    // Two bytes of UTF-16 become three at most.
-    let mut out = Vec::with_capacity(text.len() + text.len() / 2);
-    let mut decoder = Decoder::new(Encoding::Auto);
-    text.chunks(PIECE_BYTES).for_each(|piece| decoder.push(piece, &mut out));
-    decoder.finish(&mut out);
-    Cow::Owned(out)
+
+    let mut text = if encoding == UTF_8 {
+        content.to_vec()
+    } else {
+        encoding.decode_without_bom_handling(content).0.into_owned().into_bytes()
+    };
+
+    let mut start = 0;
+    let mut length = 0;
+    while start < text.len() {
+        let end = (line_end(&text, start) + 1).min(text.len());
+        length = move_line(&mut text, start..end, length);
+        start = end;
+    }
+    text.truncate(length);
+    Cow::Owned(text)
+}
+
+/// Whether [`clean`] returns this text without copying it.
+#[doc(hidden)]
+#[must_use]
+pub fn is_clean(text: &[u8]) -> bool {
+    let (encoding, content) = split_mark(text);
+    encoding == UTF_8 && has_plain_lines(content)
+}
+
+/// Returns the encoding that a text's byte-order mark names, and the text after that mark.
+fn split_mark(text: &[u8]) -> (&'static encoding_rs::Encoding, &[u8]) {
+    let (encoding, length) = encoding_rs::Encoding::for_bom(text).unwrap_or((UTF_8, 0));
+    (encoding, &text[length..])
+}
+
+/// A fast check that [`move_line`] would change no line of a text.
+#[doc(hidden)]
+#[must_use]
+pub fn has_plain_lines(text: &[u8]) -> bool {
+    memchr(b'\r', text).is_none() && memmem::find(text, BYTE_ORDER_MARK).is_none()
+}
+
+/// Moves a line, whose range includes its newline, back to the offset `to`. Returns its new end.
+///
+/// A byte-order mark at its start is left out, because people concatenate files that each begin
+/// with one. If the line ends in CR LF, that becomes LF, also within its strings.
+#[doc(hidden)]
+#[must_use]
+pub fn move_line(text: &mut [u8], line: Range<usize>, mut to: usize) -> usize {
+    let Range { mut start, end } = line;
+    if text[start..end].starts_with(BYTE_ORDER_MARK) {
+        start += BYTE_ORDER_MARK.len();
+    }
+    let is_from_windows = matches!(text[start..end], [.., b'\r'] | [.., b'\r', b'\n']);
+
+    while start < end {
+        let newline = memchr(b'\n', &text[start..end]).map_or(end, |at| start + at);
+        let mut kept = start..newline;
+        while is_from_windows && text[kept.clone()].ends_with(b"\r") {
+            kept.end -= 1;
+        }
+
+        text.copy_within(kept.clone(), to);
+        to += kept.len();
+        if newline < end {
+            text[to] = b'\n';
+            to += 1;
+        }
+        start = newline + 1;
+    }
+    to
 }
 
 /// The position of the first byte in `line` that is invalid as UTF-8. Returns `None` for a valid

@@ -298,6 +298,61 @@ fn a_bad_line_costs_its_own_line_only() {
     });
 }
 
+#[test]
+fn readings_without_a_time_are_stored_or_rejected_and_never_replaced() {
+    real(async {
+        let scene = Scene::start(&["piped", "file"]).await;
+        let mut child = scene.cluster.spawn_quorate(&["write", "piped"], Stdio::piped());
+        let mut stdin = child.stdin.take().unwrap();
+        for reading in ["t=60", "t=61"] {
+            stdin.write_all(format!("boiler {reading}\n").as_bytes()).await.unwrap();
+            wait_for("the reading", TIME_LIMIT, async || {
+                let found = scene.export("piped").await;
+                if found.contains(reading) { Ok(()) } else { Err(found) }
+            })
+            .await;
+        }
+        drop(stdin);
+        assert!(child.wait().await.unwrap().success());
+        assert_eq!(scene.export("piped").await.lines().count(), 2);
+
+        // With a state file, a line that is appended later gets the time of the first run.
+        let state = scene.path("state");
+        let rejects = scene.path("bad.lp");
+        for (content, code) in [("boiler t=60\n", 0), ("boiler t=60\nboiler t=61\npump t=7\n", 1)] {
+            let input = scene.file("in.lp", content.as_bytes());
+            let args = ["write", "file", text(&input), "--state", text(&state)];
+            let args = [&args[..], &["--rejects", text(&rejects)]].concat();
+            let ended = scene.cluster.quorate(&args).await;
+            assert_eq!(ended.code, Some(code), "{}", ended.stderr);
+        }
+        let found = scene.export("file").await;
+        assert!(found.contains("boiler t=60 ") && found.contains("pump t=7 "), "{found}");
+        assert!(std::fs::read_to_string(&rejects).unwrap().ends_with("\nboiler t=61\n"));
+        scene.client.close().await;
+    });
+}
+
+#[test]
+fn a_file_in_seconds_is_refused_until_the_advice_is_followed() {
+    real(async {
+        let scene = Scene::start(&["db"]).await;
+        let input = scene.file("in.lp", b"meter kwh=1 1704067200\n");
+        let state = scene.path("state");
+        let args = ["write", "db", text(&input), "--state", text(&state)];
+
+        let ended = scene.cluster.quorate(&args).await;
+        assert_eq!(ended.code, Some(1));
+        assert!(ended.stderr.contains("add --precision s,"), "{}", ended.stderr);
+        assert_eq!(scene.export("db").await, "");
+
+        let ended = scene.cluster.quorate(&[&args[..], &["--precision", "s"]].concat()).await;
+        assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+        assert_eq!(scene.export("db").await, "meter kwh=1 1704067200000000000\n");
+        scene.client.close().await;
+    });
+}
+
 /// Several batches are in flight at any time, but their values for one point keep the order of the
 /// input.
 ///

@@ -146,10 +146,9 @@ fn lines_that_are_not_utf8_are_refused_and_cost_no_other_its_place() {
         let gateway = GatewayProcess::narrow(&cluster, PATIENT).await;
         let good = at(EPOCH);
         let latin1 = [&b"enc,ort=M\xfcnchen v=1 5\n"[..], good.as_bytes()].concat();
-        // Half of a character stands in the last line.
-        let units = format!("{good}\nenc v=\"").encode_utf16().chain([0xd834]).collect::<Vec<_>>();
-        let utf16 = units.into_iter().chain("\" 5".encode_utf16()).flat_map(u16::to_le_bytes);
-        for body in [latin1, utf16.collect()] {
+        // A byte-order mark does not turn the wrong byte into a replacement character.
+        let marked = ["\u{feff}".as_bytes(), &latin1[..]].concat();
+        for body in [latin1, marked] {
             let request = Request::new("POST /write?db=metrics").body(body);
             let answer = ask(gateway.addr(), &request).await.unwrap();
             let error = answer.error();

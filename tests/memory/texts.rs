@@ -16,7 +16,8 @@ const MIB: usize = 1 << 20;
 #[test]
 fn a_text_from_windows_or_in_utf16_takes_less_than_twice_its_size() {
     let text = "cpu,host=a usage=1.5 1700000000000000000\r\n".repeat(4 * MIB / 42);
-    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let marked = format!("\u{feff}{text}");
+    let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for text in [text.as_bytes(), &utf16] {
         let peak = peak_of(|| drop(black_box(clean(text))));
         assert!(peak < 2 * text.len(), "{peak} bytes for {}", text.len());

@@ -11,8 +11,8 @@ use quorate_protocol::boxed;
 use crate::{
     error::Error,
     options::LoadOptions,
-    parse::{chunk::LineChunk, cutter::ChunkCutter},
-    read::ParsedBatch,
+    parse::{chunk::LineChunk, cutter::ChunkCutter, precision::span},
+    read::{LineTimes, ParsedBatch},
     rejects::RejectsWriter,
     report::Report,
     send::{InFlight, LoadSender},
@@ -31,6 +31,7 @@ pub struct BlockLoader {
     lines: usize,
     /// The batch that is being filled, and the bytes of its text.
     open_batch: (ParsedBatch, usize),
+    times: LineTimes,
 }
 
 impl BlockLoader {
@@ -47,14 +48,15 @@ impl BlockLoader {
             InFlight::One,
         );
         sender.start(client);
-        Ok(Self { lines: sender.batch_size.get(), sender, open_batch: Default::default() })
+        let times = LineTimes::new(options, false);
+        Ok(Self { lines: sender.batch_size.get(), sender, open_batch: Default::default(), times })
     }
 
     /// Adds a block, and sends the batches that it fills. Reports of rejected lines call the block
     /// `name`.
     ///
     /// # Errors
-    /// If the rejects file cannot be written.
+    /// If the rejects file cannot be written, or the first times need a precision.
     #[boxed]
     pub async fn push(&mut self, name: &str, text: &[u8]) -> Result<(), Error> {
         let mut cutter = ChunkCutter::of(name.into());
@@ -78,7 +80,7 @@ impl BlockLoader {
     /// Sends the last batch, and waits for its answer.
     ///
     /// # Errors
-    /// If the rejects file cannot be written.
+    /// If the rejects file cannot be written, or the first times need a precision.
     #[boxed]
     pub async fn finish(&mut self) -> Result<(), Error> {
         self.flush().await?;
@@ -103,7 +105,13 @@ impl BlockLoader {
     }
 
     async fn flush(&mut self) -> Result<(), Error> {
-        let (parsed, _) = std::mem::take(&mut self.open_batch);
+        let (mut parsed, _) = std::mem::take(&mut self.open_batch);
+        let options = self.sender.parser_options;
+        parsed.times = span(&parsed.batch, options);
+        if let Err(reason) = self.times.apply(&mut parsed, options, false) {
+            let name = parsed.chunks.first().and_then(|chunk| chunk.source.as_deref());
+            return Err(Error::Content { name: name.unwrap_or_default().to_owned(), reason });
+        }
         self.sender.send(parsed).await
     }
 }

@@ -52,7 +52,7 @@ pub async fn dry_run(
     options: &LoadOptions,
     mut out: impl Write,
 ) -> Result<Report, Error> {
-    let input = OpenInput::open(source, &options.reading)?;
+    let input = OpenInput::for_load(source, options)?;
     let started = Instant::now();
     let parsing = options.parser_options();
     let guesses_times = input.reading.guesses_times();

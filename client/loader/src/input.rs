@@ -13,20 +13,26 @@ mod options;
 use std::{
     fmt,
     fs::File,
-    io::{self, Cursor, Read},
+    io::{self, BufReader, Cursor, Read},
     path::{Path, PathBuf},
 };
 
+use quorate_protocol::line::Options;
 use xxhash_rust::xxh3::Xxh3;
 
-use self::decode::DecodingReader;
 pub use self::options::Format;
 pub(crate) use self::{
     checkpoint::InputCheckpoint,
     decompress::{BLOCK_BYTES, ByteCounter, DecompressingReader},
     options::ReadOptions,
 };
-use crate::{error::Error, foreign, parse::content::LineSelector};
+use crate::{
+    error::Error,
+    foreign::{self, ForeignFileKind},
+    options::LoadOptions,
+    parse::content::LineSelector,
+    read::LineTimes,
+};
 
 /// Where a load reads from. The first bytes show whether the data is compressed with gzip or zstd.
 pub struct Source(InputOrigin);
@@ -77,6 +83,7 @@ pub(crate) struct OpenInput {
     /// The options, with the format decided.
     pub(crate) reading: ReadOptions,
     pub(crate) selector: LineSelector,
+    pub(crate) times: LineTimes,
 }
 
 /// Whether any text follows a checkpoint.
@@ -117,45 +124,75 @@ impl OpenInput {
         }
 
         let (source, raw_bytes) = DecompressingReader::new(source);
-        let source =
-            Box::new(DecodingReader::new(source, reading.decoder(), reading.carriage_returns()));
+        // The buffer makes the first read large enough for the check.
+        let source = ForeignHeadCheck { source, has_begun: false };
+        let source = decode::decode(BufReader::new(source), reading.encoding)
+            .map_err(|source| Error::Read { name: name.clone(), source })?;
         let checkpoint = InputCheckpoint::start();
         let hash = Xxh3::new();
-        Ok(Self { source, name, path, size, raw_bytes, checkpoint, hash, reading, selector })
+        let times = LineTimes::default();
+        Ok(Self { source, name, path, size, raw_bytes, checkpoint, hash, reading, selector, times })
+    }
+
+    /// Opens the source of a load, with the rules for times that its options ask for.
+    pub(crate) fn for_load(source: Source, options: &LoadOptions) -> Result<Self, Error> {
+        let input = Self::open(source, &options.reading)?;
+        let is_stream = input.size.is_none() && input.selector.contexts().is_some();
+        Ok(Self { times: LineTimes::new(options, is_stream), ..input })
     }
 
     /// Opens the input a second time, if it is a regular file whose load begins at its start.
     pub(crate) fn reopen(&self) -> Option<Self> {
         let path = self.path.as_ref().filter(|_| self.checkpoint.offset == 0)?;
-        Self::open(Source::file(path), &self.reading).ok()
+        self.open_again(path).ok()
     }
 
     /// Opens the input a second time if `--mixed-types` needs the types of all fields before the
     /// load.
     pub(crate) fn for_survey(&self) -> Result<Option<Self>, Error> {
         let path = self.path.as_ref().filter(|_| self.reading.mixed_types.is_some());
-        path.map(|path| Self::open(Source::file(path), &self.reading)).transpose()
+        path.map(|path| self.open_again(path)).transpose()
+    }
+
+    fn open_again(&self, path: &Path) -> Result<Self, Error> {
+        Ok(Self { times: self.times.clone(), ..Self::open(Source::file(path), &self.reading)? })
     }
 
     /// Reads and verifies the text before a checkpoint, and finds out whether more text follows.
-    pub(crate) fn skip(&mut self, to: &InputCheckpoint) -> Result<InputRemainder, String> {
+    pub(crate) fn skip(
+        &mut self,
+        to: &InputCheckpoint,
+        parsing: Options,
+    ) -> Result<InputRemainder, String> {
         let failed = |error: io::Error| format!("cannot read {}: {error}", self.name);
         let mut block = vec![0; BLOCK_BYTES];
+        let mut has_ended = false;
+
+        // The checkpoint counts the text of chunks, whose line ends are normalised.
+        let mut cutter = self.selector.cutter(1);
         let mut left = to.offset;
+        let mut rest = Vec::new();
         while left > 0 {
-            let most = usize::try_from(left).unwrap_or(BLOCK_BYTES).min(BLOCK_BYTES);
-            let some = read(&mut self.source, block.get_mut(..most).unwrap_or_default());
-            match some.map_err(failed)? {
-                0 => {
+            let next = if has_ended { cutter.take_at_end() } else { cutter.take(usize::MAX) };
+            let Some(mut chunk) = next else {
+                if has_ended {
                     return Err(format!(
                         "{} has fewer lines than the earlier run loaded",
                         self.name
                     ));
                 }
-                length => {
-                    self.hash.update(block.get(..length).unwrap_or_default());
-                    left -= length as u64;
-                }
+                let length = read(&mut self.source, &mut block).map_err(failed)?;
+                cutter.push(block.get(..length).unwrap_or_default());
+                has_ended = length == 0;
+                continue;
+            };
+
+            let length = usize::try_from(left).unwrap_or(usize::MAX).min(chunk.text.len());
+            rest = chunk.text.split_off(length);
+            left -= length as u64;
+            self.hash.update(&chunk.text);
+            if to.uses_default_time {
+                self.times.replay(chunk, parsing);
             }
         }
 
@@ -164,8 +201,12 @@ impl OpenInput {
         }
         self.checkpoint = to.clone();
 
-        let mut next = [0];
-        if read(&mut self.source, &mut next).map_err(failed)? == 0 {
+        rest.extend(cutter.into_unread());
+        if rest.is_empty() {
+            let length = read(&mut self.source, &mut block).map_err(failed)?;
+            rest.extend(block.iter().take(length));
+        }
+        if rest.is_empty() {
             return Ok(InputRemainder::Nothing);
         }
         if to.open {
@@ -173,8 +214,26 @@ impl OpenInput {
             return Err(format!("{} has grown within the last line that was loaded", self.name));
         }
         let source = std::mem::replace(&mut self.source, Box::new(io::empty()));
-        self.source = Box::new(Cursor::new(next).chain(source));
+        self.source = Box::new(Cursor::new(rest).chain(source));
         Ok(InputRemainder::More)
+    }
+}
+
+/// A reader that fails if its first block shows a kind of file that no load can read.
+struct ForeignHeadCheck {
+    source: DecompressingReader,
+    has_begun: bool,
+}
+
+impl Read for ForeignHeadCheck {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = read(&mut self.source, buffer)?;
+        if !std::mem::replace(&mut self.has_begun, true)
+            && let Some(kind) = buffer.get(..length).and_then(ForeignFileKind::of_head)
+        {
+            return Err(io::Error::new(io::ErrorKind::Unsupported, kind.advice()));
+        }
+        Ok(length)
     }
 }
 
@@ -207,6 +266,12 @@ mod tests {
         OpenInput::open(source, &ReadOptions::default()).unwrap()
     }
 
+    impl OpenInput {
+        fn skip_to(&mut self, to: &InputCheckpoint) -> Result<InputRemainder, String> {
+            self.skip(to, Options::default())
+        }
+    }
+
     fn checkpoint(text: &str) -> InputCheckpoint {
         let hash = xxhash_rust::xxh3::xxh3_64(text.as_bytes());
         let line = text.lines().count() + 1;
@@ -215,33 +280,52 @@ mod tests {
             line,
             hash,
             open: !text.is_empty() && !text.ends_with('\n'),
-            before: None,
+            ..InputCheckpoint::start()
         }
     }
 
     #[test]
     fn the_same_input_resumes_at_the_checkpoint() {
         let mut same = input("a v=1\nb v=2\n");
-        assert_eq!(same.skip(&checkpoint("a v=1\n")), Ok(InputRemainder::More));
+        assert_eq!(same.skip_to(&checkpoint("a v=1\n")), Ok(InputRemainder::More));
         let mut rest = String::new();
         same.source.read_to_string(&mut rest).unwrap();
         assert_eq!((rest.as_str(), same.checkpoint.line), ("b v=2\n", 2));
-        assert_eq!(input("a v=1\n").skip(&checkpoint("a v=1\n")), Ok(InputRemainder::Nothing));
-        assert_eq!(input("a v=1").skip(&checkpoint("a v=1")), Ok(InputRemainder::Nothing));
-        assert_eq!(input("").skip(&InputCheckpoint::start()), Ok(InputRemainder::Nothing));
-        assert_eq!(input("a").skip(&InputCheckpoint::start()), Ok(InputRemainder::More));
+        assert_eq!(input("a v=1\n").skip_to(&checkpoint("a v=1\n")), Ok(InputRemainder::Nothing));
+        assert_eq!(input("a v=1").skip_to(&checkpoint("a v=1")), Ok(InputRemainder::Nothing));
+        assert_eq!(input("").skip_to(&InputCheckpoint::start()), Ok(InputRemainder::Nothing));
+        assert_eq!(input("a").skip_to(&InputCheckpoint::start()), Ok(InputRemainder::More));
     }
 
     /// A byte-order mark and Windows line endings do not change the text.
     #[test]
     fn an_input_that_was_saved_again_goes_on() {
         let mut windows = input("\u{feff}a v=1\r\nb v=2\r\n");
-        assert_eq!(windows.skip(&checkpoint("a v=1\n")), Ok(InputRemainder::More));
+        assert_eq!(windows.skip_to(&checkpoint("a v=1\n")), Ok(InputRemainder::More));
+    }
+
+    /// The checkpoints are those that version 0.1.11 saved at the end of these tables.
+    #[test]
+    fn a_table_resumes_whatever_its_line_ends_are() {
+        for (table, loaded) in [
+            ("\u{feff}time,s\r\n1,\"a\r\nb\"\r\n", "time,s\n1,\"a\nb\"\n"),
+            ("time,s\r\r1,\"a\rb\"\r", "time,s\n\n1,\"a\nb\""),
+        ] {
+            let source = Source::reader("x", table.as_bytes());
+            let mut input =
+                OpenInput::open(source, &ReadOptions::by(&["--format", "csv"])).unwrap();
+            assert_eq!(
+                input.skip_to(&checkpoint(loaded)),
+                Ok(InputRemainder::Nothing),
+                "{table:?}"
+            );
+        }
     }
 
     #[test]
     fn another_input_is_refused() {
-        let refused = |text: &str, loaded: &str| input(text).skip(&checkpoint(loaded)).unwrap_err();
+        let refused =
+            |text: &str, loaded: &str| input(text).skip_to(&checkpoint(loaded)).unwrap_err();
         assert_eq!(
             refused("a v=2\nb v=2\n", "a v=1\n"),
             "x differs from the input that was already loaded"

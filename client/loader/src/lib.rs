@@ -29,8 +29,8 @@
 //!
 //! Invariants: memory does not grow with the input. A bad line or a failed batch does not affect
 //! the others, and is not an error: every point counts in the [`Tally`] as written, rejected,
-//! dropped or failed. Of two lines for the same point, the later one wins. The library prints
-//! nothing and installs no signal handlers.
+//! dropped or failed. Of two lines for the same point, the later one wins if it states its time.
+//! The library prints nothing and installs no signal handlers.
 
 // Reading order: `loader` runs a load. `input` decompresses and decodes, `parse` turns text into
 // points, and `read` runs both on threads. `send` writes the batches and counts the results,

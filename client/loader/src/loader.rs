@@ -72,7 +72,7 @@ impl Loader {
     /// If an option is invalid, a file cannot be opened, or the state file is in use or belongs to
     /// another load.
     pub fn open(source: Source, options: &LoadOptions) -> Result<Self, Error> {
-        let mut input = OpenInput::open(source, &options.reading)?;
+        let mut input = OpenInput::for_load(source, options)?;
         let new_policies =
             options.reading.create.then(|| PoliciesToCreate::read(&mut input, options));
         let new_policies = new_policies.transpose()?;

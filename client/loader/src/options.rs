@@ -30,6 +30,8 @@ pub struct LoadOptions {
     pub(crate) database: String,
     pub(crate) write: WriteOptions,
     pub(crate) precision: Precision,
+    /// Whether the user has given the precision.
+    pub(crate) has_precision: bool,
     pub(crate) reading: ReadOptions,
     pub(crate) default_time: Option<i64>,
     pub(crate) batch: Option<u32>,
@@ -49,6 +51,7 @@ impl LoadOptions {
             database: database.into(),
             write: WriteOptions::default(),
             precision: Precision::default(),
+            has_precision: false,
             reading: ReadOptions::default(),
             default_time: None,
             batch: None,
@@ -80,9 +83,11 @@ impl LoadOptions {
         self
     }
 
-    /// The unit of numeric times. The default is nanoseconds.
+    /// The unit of numeric times. The default is nanoseconds, but without this option a load
+    /// refuses line protocol whose times look like seconds, milliseconds or microseconds.
     pub fn precision(mut self, precision: Precision) -> Self {
         self.precision = precision;
+        self.has_precision = true;
         self
     }
 
@@ -93,7 +98,7 @@ impl LoadOptions {
         self
     }
 
-    /// The encoding of the input. By default, the load detects UTF-8 and UTF-16.
+    /// The encoding of the input. The default is UTF-8, or UTF-16 after a byte-order mark.
     pub fn encoding(mut self, encoding: Encoding) -> Self {
         self.reading.encoding = encoding;
         self
@@ -131,7 +136,9 @@ impl LoadOptions {
     }
 
     /// The time of lines without a time, in nanoseconds since the Unix epoch. The default is the
-    /// start of the load.
+    /// start of the load. Lines from a stream get the time of their arrival instead, unless the
+    /// load has a state file. A line without a time is rejected if it would replace another value
+    /// of the load.
     pub fn default_time(mut self, time: i64) -> Self {
         self.default_time = Some(time);
         self
@@ -193,13 +200,18 @@ impl LoadOptions {
 
     /// The options of the parser. The default time is read from the clock, unless it was given.
     pub(crate) fn parser_options(&self) -> Options {
-        let now = || i64::try_from(self.env.clock.wall_ns()).unwrap_or(i64::MAX);
-        Options { precision: self.precision, default_time: self.default_time.unwrap_or_else(now) }
+        let default_time = self.default_time.unwrap_or_else(|| now(&self.env));
+        Options { precision: self.precision, default_time }
     }
 
     pub(crate) fn retry_limit(&self) -> Duration {
         self.retry.unwrap_or(if self.state.is_some() { RETRY_WITH_STATE } else { Duration::ZERO })
     }
+}
+
+/// The time in nanoseconds since the Unix epoch.
+pub(crate) fn now(env: &Env) -> i64 {
+    i64::try_from(env.clock.wall_ns()).unwrap_or(i64::MAX)
 }
 
 impl fmt::Debug for LoadOptions {

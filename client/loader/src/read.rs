@@ -1,29 +1,33 @@
 //! Reads and parses the input on two dedicated threads, so that neither step delays the network.
 //!
 //! Invariants: memory is bounded by two raw blocks, one batch that is being filled, two batches
-//! that wait, and the hashes of [`RepeatedRowDetector`]. If the input pauses, lines that have
-//! arrived wait at most [`MAX_BATCH_DELAY`]. A line that an input error has cut off is not parsed
-//! as if it were complete.
+//! that wait, and the hashes of [`RepeatedRowDetector`] and [`LineTimes`]. However slow the input
+//! is, lines that have arrived wait at most [`MAX_BATCH_DELAY`] for their batch to fill. A line
+//! that an input error has cut off is not parsed as if it were complete.
 
 mod batch_size;
 mod repeats;
+mod replaced;
+mod times;
 
 use std::{
     io::{self, Read},
     sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
+use quorate_client::Env;
 use quorate_protocol::{batch::Batch, line::Options};
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3;
 
 use self::repeats::RepeatedRowDetector;
-pub(crate) use self::{batch_size::BatchSize, repeats::MAX_REMEMBERED_ROWS};
+pub(crate) use self::{batch_size::BatchSize, repeats::MAX_REMEMBERED_ROWS, times::LineTimes};
 use crate::{
     error::Error,
     input::{self, BLOCK_BYTES, ByteCounter, InputCheckpoint, OpenInput},
+    options::now,
     parse::{
         chunk::{ChunkFormat, LineChunk},
         content::{LineSelector, LoadStop, SelectedLines},
@@ -92,8 +96,14 @@ impl ParsedBatch {
     }
 }
 
-/// Decoded bytes, and the number of raw bytes read so far.
-type DecodedInputBlock = io::Result<(Vec<u8>, u64)>;
+/// The result of one read.
+struct InputBlock {
+    text: Vec<u8>,
+    /// The number of raw bytes that have been read so far.
+    raw_bytes: u64,
+    /// The time of the read, if lines without a time get it.
+    arrival: Option<i64>,
+}
 
 /// Starts reading. The channel delivers the batches, and then an error if reading failed.
 pub(crate) fn start(
@@ -104,7 +114,9 @@ pub(crate) fn start(
     let (blocks, received) = sync_channel(2);
     let (parsed, out) = mpsc::channel(MAX_WAITING);
 
-    let OpenInput { mut source, name, raw_bytes, checkpoint, hash, mut selector, .. } = input;
+    let OpenInput { mut source, name, raw_bytes, checkpoint, hash, mut selector, times, .. } =
+        input;
+    let env = times.env.clone();
     selector.set_precision(options.precision);
     selector.resume(checkpoint.before.as_ref());
     let cutter = selector.cutter(checkpoint.line);
@@ -114,6 +126,8 @@ pub(crate) fn start(
         cutter,
         selector,
         repeats: RepeatedRowDetector::new(MAX_REMEMBERED_ROWS),
+        times,
+        flush_at: None,
         checkpoint,
         hash,
         read: 0,
@@ -125,15 +139,15 @@ pub(crate) fn start(
     // These threads end with the input, or when the receiver of their output is dropped.
     thread::Builder::new()
         .name("read".to_owned())
-        .spawn(move || read(&mut *source, &raw_bytes, &blocks))
+        .spawn(move || read(&mut *source, &raw_bytes, env.as_ref(), &blocks))
         .map_err(Error::Thread)?;
 
     thread::Builder::new()
         .name("parse".to_owned())
         .spawn(move || {
             loop {
-                let taken = match received.recv_timeout(MAX_BATCH_DELAY) {
-                    Ok(Ok((block, read))) => parser.block(&block, read),
+                let taken = match received.recv_timeout(parser.time_to_flush()) {
+                    Ok(Ok(block)) => parser.block(&block),
                     Ok(Err(error)) => return parser.failed(error),
                     Err(RecvTimeoutError::Timeout) => parser.flush_partial_batch(),
                     Err(RecvTimeoutError::Disconnected) => {
@@ -153,7 +167,8 @@ pub(crate) fn start(
 fn read(
     mut source: &mut (dyn Read + Send),
     raw_bytes: &ByteCounter,
-    blocks: &SyncSender<DecodedInputBlock>,
+    env: Option<&Env>,
+    blocks: &SyncSender<io::Result<InputBlock>>,
 ) {
     loop {
         let mut block = vec![0; BLOCK_BYTES];
@@ -161,7 +176,7 @@ fn read(
             Ok(0) => return,
             Ok(length) => {
                 block.truncate(length);
-                Ok((block, raw_bytes.bytes()))
+                Ok(InputBlock { text: block, raw_bytes: raw_bytes.bytes(), arrival: env.map(now) })
             }
             Err(error) => Err(error),
         };
@@ -179,6 +194,9 @@ struct BatchParser {
     cutter: ChunkCutter,
     selector: LineSelector,
     repeats: RepeatedRowDetector,
+    times: LineTimes,
+    /// When the lines in the cutter are sent although their batch is not full.
+    flush_at: Option<Instant>,
     /// The checkpoint after the last chunk.
     checkpoint: InputCheckpoint,
     hash: Xxh3,
@@ -191,18 +209,33 @@ struct BatchParser {
 
 impl BatchParser {
     /// Adds a block, and sends the batches that are full.
-    fn block(&mut self, block: &[u8], read: u64) -> Option<()> {
-        self.read = read;
-        self.cutter.push(block);
+    fn block(&mut self, block: &InputBlock) -> Option<()> {
+        self.read = block.raw_bytes;
+        if let Some(time) = block.arrival {
+            self.times.arrived(&block.text, time);
+        }
+
+        self.cutter.push(&block.text);
         while self.cutter.is_full(self.lines.get()) {
             self.take()?;
+        }
+        if self.cutter.is_full(1) {
+            self.flush_at.get_or_insert_with(|| Instant::now() + MAX_BATCH_DELAY);
         }
         Some(())
     }
 
-    /// Sends a partly filled batch, because the input has paused.
+    /// How long the parser may wait for the next block.
+    fn time_to_flush(&self) -> Duration {
+        self.flush_at.map_or(MAX_BATCH_DELAY, |at| at.saturating_duration_since(Instant::now()))
+    }
+
+    /// Sends a partly filled batch, because its lines have waited long enough.
     fn flush_partial_batch(&mut self) -> Option<()> {
-        if self.cutter.is_full(1) { self.take() } else { Some(()) }
+        while self.cutter.is_full(1) {
+            self.take()?;
+        }
+        Some(())
     }
 
     /// Handles the end of the input. The last line needs no newline, and an unclosed string loses
@@ -234,6 +267,7 @@ impl BatchParser {
     }
 
     fn take(&mut self) -> Option<()> {
+        self.flush_at = None;
         let chunk = self.cutter.take(self.lines.get())?;
         self.send(chunk, false)
     }
@@ -272,6 +306,7 @@ impl BatchParser {
             parsed.add(chunk, self.options);
         }
         parsed.times = span(&parsed.batch, self.options);
+        self.apply_time_rules(&mut parsed)?;
         parsed.count_repeats(&mut self.repeats);
 
         // No checkpoint is saved before the header, so that a load of CSV without a header never
@@ -284,6 +319,21 @@ impl BatchParser {
         let Some(LoadStop { reason, .. }) = stop else { return Some(()) };
         let _ = self.out.blocking_send(Err(Error::Content { name: self.name.clone(), reason }));
         None
+    }
+
+    /// Applies the rules for the times of line protocol, which may end the load before this batch.
+    fn apply_time_rules(&mut self, parsed: &mut ParsedBatch) -> Option<()> {
+        let is_export = self.selector.contexts().is_some_and(|contexts| {
+            contexts.format == ChunkFormat::Bytes || contexts.position().is_some()
+        });
+        if let Err(reason) = self.times.apply(parsed, self.options, is_export) {
+            let _ = self.out.blocking_send(Err(Error::Content { name: self.name.clone(), reason }));
+            return None;
+        }
+
+        self.times.forget_reads_before(self.checkpoint.line);
+        self.checkpoint.uses_default_time = self.times.has_values();
+        Some(())
     }
 
     /// Moves the checkpoint past `text`, to the start of line `line`.

@@ -254,7 +254,10 @@ mod tests {
     /// Otherwise `--encoding latin1` would decode the lines a second time.
     #[test]
     fn rejected_lines_are_read_as_utf8_whatever_the_command_line_says() {
-        use quorate_protocol::text::{Decoder, Encoding};
+        use quorate_protocol::text::Encoding;
+
+        use crate::input::{OpenInput, Source};
+
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("bad.lp");
         let options = LoadOptions::new("db").rejects(&path).encoding(Encoding::Latin1);
@@ -271,11 +274,8 @@ mod tests {
         }
         rejects.record_unparsed(&parsed).unwrap();
         rejects.finish().unwrap();
-        let mut decoder = Decoder::new(Encoding::Latin1);
-        let mut text = Vec::new();
-        decoder.push(&std::fs::read(&path).unwrap(), &mut text);
-        decoder.finish(&mut text);
-        let text = String::from_utf8(text).unwrap();
+        let input = OpenInput::open(Source::file(&path), &options.reading).unwrap();
+        let text = io::read_to_string(input.source).unwrap();
         let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with("# line 1")).collect();
         assert_eq!(lines, ["ü", "ö"]);
     }

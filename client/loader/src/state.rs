@@ -103,7 +103,10 @@ impl LoadCheckpointer {
             return Err(mismatch("--default-time differs from the earlier run"));
         }
 
-        let remainder = input.skip(&state.checkpoint).map_err(|reason| mismatch(&reason))?;
+        let parsing = Options { default_time: state.default_time, ..parsing };
+        let remainder =
+            input.skip(&state.checkpoint, parsing).map_err(|reason| mismatch(&reason))?;
+        input.times.resume(state.tally.times);
         let finished = state.finished && remainder == InputRemainder::Nothing;
         let line = state.checkpoint.line;
         if !finished {

@@ -52,9 +52,12 @@ Examples:
 A line is MEASUREMENT[,TAG=VALUE...] FIELD=VALUE[,FIELD=VALUE...] [TIME]. Values are 1.5 (float),
 1i (integer), 1u (unsigned), true, or \"text\". Writing a line twice changes nothing.
 
-Text from Windows and text in UTF-16 need no flags. Lines that are not UTF-8 are rejected, unless
---encoding latin1 says how to read them. If the first line ends in a single carriage return, all
-lines are expected to end that way.
+A line without a time gets the start of the load. From a pipe or standard input it gets the time of its
+arrival, unless --default-time or --state is given. Such a line is rejected if it would replace another
+value of the load. Times that look like seconds, milliseconds or microseconds need --precision.
+
+UTF-8, and UTF-16 with a byte-order mark, need no flags. Other text is rejected, unless --encoding says
+how to read it. Lines end in LF or CR LF, and rows of CSV may also end in CR.
 
 CSV: the header is the first row with a column for the time. Columns are fields, except those in
 --tags and those that the measurement already has as tags and not as fields; '--columns id=field' overrides
@@ -104,9 +107,9 @@ pub(crate) struct WriteArgs {
     /// policy into its own
     #[arg(long)]
     create: bool,
-    /// Unit of the times: ns, n, us, u, ms, s, m or h
-    #[arg(long, value_name = "P", default_value = "ns")]
-    precision: Precision,
+    /// Unit of the times: ns, n, us, u, ms, s, m or h [default: ns]
+    #[arg(long, value_name = "P")]
+    precision: Option<Precision>,
     #[command(flatten)]
     reading: ReadFlags,
     /// Time of lines without one: ns, a date or RFC 3339 [default: now]
@@ -158,7 +161,7 @@ impl WriteArgs {
         self.reading
             .apply(if self.create { options.create() } else { options })
             .with(self.rp.as_ref(), LoadOptions::retention_policy)
-            .precision(self.precision)
+            .with(self.precision, LoadOptions::precision)
             .with(self.default_time, LoadOptions::default_time)
             .consistency(self.consistency)
             .with(self.batch, LoadOptions::batch)

@@ -1,19 +1,13 @@
-//! The character encodings that a user can name for an input text, and the detection of the
-//! encoding from the text's first bytes.
+//! The character encodings that a user can name for an input text.
 //!
-//! Invariant: a byte-order mark overrides the encoding that the user has named. Without a
-//! byte-order mark, a text is detected as UTF-16 only if it begins with two ASCII characters in
-//! UTF-16. No valid line in UTF-8 begins with those bytes.
+//! Invariant: the state files of loads store the names of the variants, so they never change.
 
 use serde::{Deserialize, Serialize};
-
-/// The byte-order mark U+FEFF in UTF-8.
-pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The character encoding of an input text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Encoding {
-    /// UTF-8, or UTF-16 where the text shows that it is.
+    /// UTF-8, or UTF-16 if the text begins with its byte-order mark.
     #[default]
     Auto,
     /// UTF-8.
@@ -44,57 +38,4 @@ impl std::str::FromStr for Encoding {
             _ => return Err(UnknownEncoding(name.to_owned())),
         })
     }
-}
-
-/// The encoding that was detected for a text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DetectedEncoding {
-    Utf8,
-    Utf16Le,
-    Utf16Be,
-    Latin1,
-    Bytes,
-}
-
-/// Detects the encoding from the first bytes of a text. Returns `None` if more bytes are needed.
-pub(super) fn detect(head: &[u8], asked: Encoding, whole: bool) -> Option<DetectedEncoding> {
-    const BYTE_ORDER_MARKS: [(&[u8], DetectedEncoding); 3] = [
-        (BYTE_ORDER_MARK, DetectedEncoding::Utf8),
-        (b"\xff\xfe", DetectedEncoding::Utf16Le),
-        (b"\xfe\xff", DetectedEncoding::Utf16Be),
-    ];
-    if asked == Encoding::Bytes {
-        return Some(DetectedEncoding::Bytes);
-    }
-
-    for (mark, detected) in BYTE_ORDER_MARKS {
-        if head.starts_with(mark) {
-            return Some(detected);
-        }
-        if !whole && mark.starts_with(head) {
-            return None;
-        }
-    }
-
-    let otherwise = match asked {
-        Encoding::Utf8 | Encoding::Bytes => return Some(DetectedEncoding::Utf8),
-        Encoding::Latin1 => return Some(DetectedEncoding::Latin1),
-        Encoding::Utf16 => DetectedEncoding::Utf16Le,
-        Encoding::Auto => DetectedEncoding::Utf8,
-    };
-
-    // ASCII text in UTF-16 has a zero in every other byte.
-    let zeros: Vec<bool> = head.iter().take(4).map(|byte| *byte == 0).collect();
-    for (pattern, detected) in [
-        ([false, true, false, true], DetectedEncoding::Utf16Le),
-        ([true, false, true, false], DetectedEncoding::Utf16Be),
-    ] {
-        if zeros == pattern {
-            return Some(detected);
-        }
-        if !whole && pattern.starts_with(&zeros) {
-            return None;
-        }
-    }
-    Some(otherwise)
 }

@@ -16,7 +16,7 @@ pub(super) async fn start() -> Processes {
 pub(super) async fn write(cluster: &Processes, lines: &str) -> Result<(), String> {
     let file = cluster.root().join("lines.lp");
     fs::write(&file, lines).unwrap();
-    let ended = cluster.quorate(&["write", "m", file.to_str().unwrap()]).await;
+    let ended = cluster.quorate(&["write", "m", file.to_str().unwrap(), "--precision", "ns"]).await;
     if ended.code == Some(0) { Ok(()) } else { Err(ended.stderr) }
 }
 

@@ -140,7 +140,7 @@ class Copies(unittest.TestCase):
         changes = [("mv quorate/data away", "mv -T away quorate/data"), ("mkdir away; mv quorate/data/* away", "mv away/* quorate/data")]
         for count, (harm, cure) in enumerate(changes, 2):
             # This point needs a new shard, whose first fold finds the directory gone.
-            host.run(f"echo 'm v=1 {count * 10**15}' | quorate write d; {harm}")
+            host.run(f"echo 'm v=1 {count * 10**15}' | quorate write d --precision ns; {harm}")
             wait_until("the notice", lambda: "renamed or emptied" in " ".join(host.run("quorate status").split()))
             host.refuses("quorate status --wait healthy --timeout 1s", "gave up")
             host.refuses("quorate export d", "renamed or emptied")

@@ -11,7 +11,7 @@ use quorate_client::{
     line::{self, LineError, Options, Portion, Precision, Reason},
     protocol::{
         point::key::SeriesName,
-        text::{clean, counted},
+        text::{clean, counted, is_clean},
     },
 };
 
@@ -40,8 +40,6 @@ use crate::{
 /// A batch accepts no further line once a request has added this many fields to it. A field takes
 /// far more memory than its text.
 const MAX_BATCH_FIELDS: usize = 1 << 12;
-/// The number of leading bytes that reveal the encoding and the line endings of a text.
-const SNIFF_BYTES: usize = 64 << 10;
 /// Maximum number of bad lines that an answer quotes. Further bad lines are only counted.
 const MAX_QUOTED: usize = 20;
 
@@ -105,8 +103,8 @@ pub(crate) async fn write(
 /// over their memory reservation.
 fn normalised_body(mut body: RequestBody) -> Result<RequestBody, HttpRefusal> {
     let length = body.bytes.len();
-    // If the beginning shows that the text will be copied, reserve memory for the copy first.
-    if matches!(clean(&body.bytes[..length.min(SNIFF_BYTES)]), Cow::Owned(_)) {
+    // Reserve memory for a copy before it is made. Two bytes of UTF-16 become three at most.
+    if !is_clean(&body.bytes) {
         body.share.grow(length + length / 2)?;
     }
     match clean(&body.bytes) {
@@ -440,7 +438,8 @@ mod tests {
         body.share.grow(sent.len()).unwrap();
         body.bytes = sent.clone();
         let body = normalised_body(body).unwrap();
-        assert_eq!((body.bytes.len(), body.share.bytes()), (306, sent.len() * 3 / 2));
+        assert_eq!(body.bytes.len(), 306);
+        assert!((306..=sent.len() * 3 / 2).contains(&body.share.bytes()));
         let mut body = RequestBody::empty(&MemoryBudget::new(2 * sent.len() as u32));
         body.share.grow(sent.len()).unwrap();
         body.bytes = sent;

@@ -21,12 +21,16 @@ pub(crate) struct InputCheckpoint {
     /// What the parser needs to know of the earlier lines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) before: Option<ParserContext>,
+    /// Whether an earlier line has the time of lines without a time. A resumed load then reads the
+    /// values of the earlier lines again, so that no later line replaces them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) uses_default_time: bool,
 }
 
 impl InputCheckpoint {
     /// The beginning of any input.
     pub(crate) fn start() -> Self {
         let hash = xxhash_rust::xxh3::xxh3_64(&[]);
-        Self { offset: 0, line: 1, hash, open: false, before: None }
+        Self { offset: 0, line: 1, hash, open: false, before: None, uses_default_time: false }
     }
 }

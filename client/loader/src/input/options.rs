@@ -6,10 +6,9 @@
 use std::path::Path;
 
 use quorate_influxql::mixed_types::MixedTypes;
-use quorate_protocol::text::{Decoder, Encoding};
+use quorate_protocol::text::Encoding;
 use serde::{Deserialize, Serialize};
 
-use super::decode::CarriageReturns;
 use crate::{
     error::Error,
     parse::{
@@ -64,19 +63,6 @@ impl ReadOptions {
     /// Whether these options read UTF-8 correctly only if it begins with a byte-order mark.
     pub(crate) fn needs_bom(&self) -> bool {
         matches!(self.encoding, Encoding::Latin1 | Encoding::Utf16)
-    }
-
-    pub(crate) fn decoder(&self) -> Decoder {
-        Decoder::new(self.encoding)
-    }
-
-    /// What a carriage return without a newline may mean.
-    pub(crate) fn carriage_returns(&self) -> CarriageReturns {
-        match self.encoding {
-            _ if self.is_csv() => CarriageReturns::MayEndRows,
-            Encoding::Bytes => CarriageReturns::AreText,
-            _ => CarriageReturns::MayEndLines,
-        }
     }
 
     /// Whether the input is CSV and no time format was given.

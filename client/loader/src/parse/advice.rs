@@ -5,6 +5,11 @@
 
 use quorate_protocol::line::Reason;
 
+pub(super) const ZERO_BYTES: &str =
+    "the text has zero bytes; --encoding utf-16 reads UTF-16 without a byte-order mark";
+pub(super) const LONE_RETURN: &str =
+    "a carriage return alone does not end a line; convert the line ends to LF or CR LF";
+
 /// The most likely mistake in a line, if the reason does not name it.
 pub(crate) fn advice(reason: Reason, line: &[u8]) -> Option<&'static str> {
     let has = |text: &str| line.windows(text.len()).any(|window| window == text.as_bytes());
@@ -14,6 +19,8 @@ pub(crate) fn advice(reason: Reason, line: &[u8]) -> Option<&'static str> {
         !line.contains(&b'=') && line.iter().any(|byte| matches!(byte, b',' | b';' | b'\t'));
 
     Some(match reason {
+        _ if is_utf16(line) => ZERO_BYTES,
+        _ if line.trim_ascii_end().contains(&b'\r') => LONE_RETURN,
         Reason::MissingFields | Reason::MissingTagValue | Reason::InvalidFieldFormat
             if is_table =>
         {
@@ -57,6 +64,11 @@ pub(crate) fn advice(reason: Reason, line: &[u8]) -> Option<&'static str> {
     })
 }
 
+/// Whether a line has zero bytes between other bytes, as ASCII has in UTF-16.
+pub(super) fn is_utf16(line: &[u8]) -> bool {
+    line.windows(3).any(|three| matches!(three, [0, 1..=255, 0]))
+}
+
 /// Whether a value looks like `20,5`.
 fn has_decimal_comma(line: &[u8]) -> bool {
     let values = line.split(|byte| *byte == b'=').skip(1);
@@ -81,6 +93,8 @@ mod tests {
     fn the_cause_is_named() {
         for (line, words) in [
             ("time,temp", "--format csv"),
+            ("m\0 \0v\0=\x001\0", "--encoding utf-16"),
+            ("m v=1 1\rm v=2 2", "convert the line ends"),
             ("2024-01-31;20.5", "--format csv"),
             ("disk,path=C:\\ 5", "a backslash before a space"),
             ("disk,host=a, path=x free=1", "no space after a comma"),

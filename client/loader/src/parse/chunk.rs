@@ -30,6 +30,8 @@ pub(crate) enum ChunkFormat {
     Text,
     /// CSV.
     Rows(CsvRowFormat),
+    /// One line that is valid, but is rejected for this reason.
+    Rejected(String),
     /// A piece of a line that exceeds the length limit. More pieces follow.
     OverlongPiece,
     /// The last piece of a line that exceeds the length limit, with the first bytes of that line.

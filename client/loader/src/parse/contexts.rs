@@ -149,7 +149,7 @@ impl ExportContexts {
     /// Loads, skips or refuses a chunk that belongs to one context.
     fn select_in_context(&mut self, chunk: LineChunk) -> SelectedLines {
         let is_point = |line: &[u8]| !matches!(line.trim_ascii_start().first(), None | Some(b'#'));
-        if !chunk.text.split(|byte| *byte == b'\n').any(is_point) {
+        if !chunk.text.split(|byte| matches!(byte, b'\n' | b'\r')).any(is_point) {
             return SelectedLines::default();
         }
         let mut selection = SelectedLines::default();

@@ -4,8 +4,13 @@
 //! string. The exceptions are the end of the stream, a quote that is never closed, and a line that
 //! exceeds the length limit. Such a line comes in pieces, of which only the last counts as a line,
 //! so the limit also bounds memory.
+//!
+//! Unless the format is [`ChunkFormat::Bytes`], a line may begin with a byte-order mark and end in
+//! CR LF, and a row of CSV may end in a lone CR. Chunks have no such marks, and only LF as an end.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
+
+use quorate_protocol::text::{BYTE_ORDER_MARK, has_plain_lines, move_line};
 
 use super::{
     chunk::{ChunkFormat, LineChunk, newlines},
@@ -86,16 +91,43 @@ impl ChunkCutter {
 
     fn scan(&mut self) {
         self.skip_overlong();
-        while let Some(byte) = self.buffer.get(self.scanned_bytes) {
+        while let Some(byte) = self.byte_at(self.scanned_bytes) {
             self.scanned_bytes += 1;
-            if self.scanner.ends(*byte) {
+            if self.scanner.ends(byte) {
                 self.line_ends.push(self.scanned_bytes);
             }
+
             let begin = self.line_ends.last().copied().unwrap_or(0);
+            // A quote after a byte-order mark still begins a cell.
+            if byte == BYTE_ORDER_MARK[2]
+                && self.buffer.get(begin..self.scanned_bytes) == Some(BYTE_ORDER_MARK)
+            {
+                self.scanner.restart();
+            }
             if self.scanned_bytes - begin > MAX_LINE || self.scanner.is_stray() {
                 self.end_unclosed_line(begin);
             }
         }
+    }
+
+    const fn is_csv(&self) -> bool {
+        matches!(self.format, ChunkFormat::Rows(_))
+    }
+
+    /// A byte of the buffer for the scanner, to which a lone CR in CSV is a newline. Returns `None`
+    /// if more of the stream is needed.
+    #[inline]
+    fn byte_at(&self, at: usize) -> Option<u8> {
+        let byte = *self.buffer.get(at)?;
+        if byte == b'\r' && self.is_csv() && !matches!(self.buffer.get(at + 1)?, b'\r' | b'\n') {
+            return Some(b'\n');
+        }
+        Some(byte)
+    }
+
+    /// The offset of the first newline in a range of the buffer.
+    fn find_newline(&self, mut range: Range<usize>) -> Option<usize> {
+        range.find(|at| self.byte_at(*at) == Some(b'\n'))
     }
 
     /// Ends the line that began at `begin` at its first newline. A line without a newline is
@@ -103,8 +135,8 @@ impl ChunkCutter {
     fn end_unclosed_line(&mut self, begin: usize) {
         let line = self.buffer.get(begin..self.scanned_bytes).unwrap_or_default();
         self.scanner.restart();
-        if let Some(newline) = line.iter().position(|byte| *byte == b'\n') {
-            self.scanned_bytes = begin + newline + 1;
+        if let Some(newline) = self.find_newline(begin..self.scanned_bytes) {
+            self.scanned_bytes = newline + 1;
             self.line_ends.push(self.scanned_bytes);
             self.standalone_lines.push((self.scanned_bytes, None));
         } else {
@@ -118,9 +150,8 @@ impl ChunkCutter {
     /// Skips to the end of an overlong line, or to the end of the buffer if the line continues.
     fn skip_overlong(&mut self) {
         let Some(beginning) = self.overlong_line_start.take() else { return };
-        let rest = self.buffer.get(self.scanned_bytes..).unwrap_or_default();
-        let newline = rest.iter().position(|byte| *byte == b'\n');
-        let length = newline.map_or(rest.len(), |newline| newline + 1);
+        let newline = self.find_newline(self.scanned_bytes..self.buffer.len());
+        let length = newline.map_or(self.buffer.len(), |newline| newline + 1) - self.scanned_bytes;
         self.scanned_bytes += length;
         let format = if newline.is_some() {
             ChunkFormat::OverlongEnd(beginning)
@@ -138,8 +169,9 @@ impl ChunkCutter {
     /// stream, after all whole lines were taken. Returns true if there was such a line; then there
     /// are lines to take again.
     pub(crate) fn end_unclosed(&mut self) -> bool {
-        let open =
-            self.line_ends.is_empty() && self.scanner.is_quoted() && self.buffer.contains(&b'\n');
+        let open = self.line_ends.is_empty()
+            && self.scanner.is_quoted()
+            && self.find_newline(0..self.buffer.len()).is_some();
         if open {
             self.end_unclosed_line(0);
             self.scan();
@@ -165,7 +197,7 @@ impl ChunkCutter {
         }
         // The first line is always taken, however long or broken it is.
         let end = *self.line_ends.get(count.max(1) - 1)?;
-        self.line_ends.drain(..count.max(1));
+        let ends: Vec<usize> = self.line_ends.drain(..count.max(1)).collect();
         let alone = self.standalone_lines.first().is_some_and(|(position, _)| *position == end);
         let format = if alone { self.standalone_lines.remove(0).1 } else { None };
 
@@ -176,28 +208,72 @@ impl ChunkCutter {
             *position -= end;
         }
         self.scanned_bytes -= end;
-        Some(self.cut(end, format))
+        Some(self.cut(&ends, format))
     }
 
     /// Takes the last line of the stream if it has no newline.
     pub(crate) fn take_unterminated_line(&mut self) -> Option<LineChunk> {
-        let end = self.buffer.len();
+        if self.is_csv() && self.buffer.pop_if(|byte| *byte == b'\r').is_some() {
+            returns_to_newlines(&mut self.buffer);
+        }
+
         self.line_ends.clear();
         self.standalone_lines.clear();
         self.scanned_bytes = 0;
         self.scanner.restart();
         let format = self.overlong_line_start.take().map(ChunkFormat::OverlongEnd);
-        (end > 0 || format.is_some()).then(|| self.cut(end, format))
+        let is_overlong = format.is_some();
+        let chunk = self.cut(&[self.buffer.len()], format);
+        (is_overlong || !chunk.text.is_empty()).then_some(chunk)
     }
 
-    fn cut(&mut self, end: usize, format: Option<ChunkFormat>) -> LineChunk {
+    /// Takes the next chunk after the stream has ended.
+    pub(crate) fn take_at_end(&mut self) -> Option<LineChunk> {
+        self.end_unclosed();
+        self.take(usize::MAX).or_else(|| self.take_unterminated_line())
+    }
+
+    /// The bytes that no chunk has taken.
+    pub(crate) fn into_unread(self) -> Vec<u8> {
+        self.buffer
+    }
+
+    /// Removes the lines with these ends from the buffer.
+    fn cut(&mut self, ends: &[usize], format: Option<ChunkFormat>) -> LineChunk {
         // The buffer is reused. A new buffer would grow by doubling for each chunk, and the
         // allocator would retain the freed memory.
-        let text = self.buffer.drain(..end).as_slice().to_vec();
+        let end = ends.last().copied().unwrap_or(0);
+        let mut text = self.buffer.drain(..end).as_slice().to_vec();
+        if format.is_none() && self.format != ChunkFormat::Bytes && !has_plain_lines(&text) {
+            self.normalise(&mut text, ends);
+        }
+
         let first_line = self.line;
         self.line += newlines(&text);
         let format = format.unwrap_or_else(|| self.format.clone());
         LineChunk { text, first_line, source: self.source.clone(), format }
+    }
+
+    /// Removes the byte-order marks of the lines with these ends, and makes them end in LF.
+    fn normalise(&self, text: &mut Vec<u8>, ends: &[usize]) {
+        let mut begin = 0;
+        let mut length = 0;
+        for &end in ends {
+            let line = text.get_mut(begin..end).unwrap_or_default();
+            if self.is_csv() && line.ends_with(b"\r") {
+                returns_to_newlines(line);
+            }
+            length = move_line(text, begin..end, length);
+            begin = end;
+        }
+        text.truncate(length);
+    }
+}
+
+/// Converts a row that ends in a lone CR. Its cells break their lines in the same way.
+fn returns_to_newlines(row: &mut [u8]) {
+    for byte in row.iter_mut().filter(|byte| **byte == b'\r') {
+        *byte = b'\n';
     }
 }
 
@@ -302,6 +378,25 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn line_ends_do_not_depend_on_the_reads(
+            text in "[a,\"\r\n\u{feff}]{0,24}",
+            piece in 1usize..5,
+        ) {
+            let rows = |piece: usize| {
+                let options = crate::input::ReadOptions::by(&["--format", "csv"]);
+                let mut cutter = options.content().unwrap().cutter(1);
+                let mut out = Vec::new();
+                for piece in text.as_bytes().chunks(piece) {
+                    cutter.push(piece);
+                    out.extend(cutter.take(2));
+                }
+                out.extend(std::iter::from_fn(|| cutter.take_at_end()));
+                out.into_iter().flat_map(|chunk| chunk.text).collect::<Vec<u8>>()
+            };
+            prop_assert_eq!(rows(piece), rows(100));
+        }
+
         #[test]
         fn nothing_is_lost_however_it_comes(
             text in "([a#][ ,=\\\\\"a1\n]{0,8}\n?){0,8}",

@@ -12,7 +12,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    advice::advice,
+    advice::{LONE_RETURN, ZERO_BYTES, advice, is_utf16},
     chunk::{ChunkFormat, LineChunk},
     contexts::is_statement,
 };
@@ -46,16 +46,23 @@ impl LineChunk {
             ChunkFormat::Bytes => {
                 self.lines_of(0..self.text.len(), self.first_line, batch, options, &mut found)
             }
-            ChunkFormat::Text if std::str::from_utf8(&self.text).is_ok() => {
+            ChunkFormat::Text if !self.has_return() && std::str::from_utf8(&self.text).is_ok() => {
                 self.lines_of(0..self.text.len(), self.first_line, batch, options, &mut found);
             }
             ChunkFormat::Text => {
                 for (range, line) in self.lines() {
-                    match wrong_byte(self.text.get(range.clone()).unwrap_or_default()) {
-                        None => self.lines_of(range, line, batch, options, &mut found),
-                        Some(at) => found.errors.push(self.not_utf8(range, line, at)),
+                    let text = self.text.get(range.clone()).unwrap_or_default();
+                    if let Some(at) = wrong_byte(text) {
+                        found.errors.push(self.not_utf8(range, line, at));
+                    } else if hides_lines(text) {
+                        found.errors.push(self.rejected(range, line, LONE_RETURN));
+                    } else {
+                        self.lines_of(range, line, batch, options, &mut found);
                     }
                 }
+            }
+            ChunkFormat::Rejected(reason) => {
+                found.errors.push(self.rejected(0..self.text.len(), self.first_line, reason));
             }
             ChunkFormat::Rows(rows) => rows.read(self, batch, options, &mut found),
             ChunkFormat::OverlongEnd(beginning) => found.errors.extend(self.too_long(beginning)),
@@ -95,18 +102,30 @@ impl LineChunk {
         }
     }
 
+    fn has_return(&self) -> bool {
+        memchr::memchr(b'\r', &self.text).is_some()
+    }
+
+    fn rejected(&self, range: Range<usize>, line: usize, reason: &str) -> BadLine {
+        BadLine { line, column: 1, range: self.without_newline(range), reason: reason.to_owned() }
+    }
+
     pub(crate) fn not_utf8(&self, range: Range<usize>, line: usize, at: usize) -> BadLine {
-        let reason = format!(
-            "{}; --encoding latin1 reads Latin-1, and --encoding bytes takes an export as it is",
-            Reason::NotUtf8
-        );
+        let advice = if self.text.get(range.clone()).is_some_and(is_utf16) {
+            ZERO_BYTES
+        } else {
+            "--encoding latin1 reads Latin-1, and --encoding bytes takes an export as it is"
+        };
+        let reason = format!("{}; {advice}", Reason::NotUtf8);
         BadLine { line, column: at + 1, range: self.without_newline(range), reason }
     }
 
     /// The error for an overlong line. Its text stays out of the rejects file, where its last piece
     /// could be misread.
     fn too_long(&self, beginning: &[u8]) -> Option<BadLine> {
-        if beginning.trim_ascii_start().starts_with(b"#") {
+        if beginning.trim_ascii_start().starts_with(b"#")
+            && !self.text.trim_ascii_end().contains(&b'\r')
+        {
             return None;
         }
         let beginning = String::from_utf8_lossy(beginning);
@@ -118,6 +137,13 @@ impl LineChunk {
         let newline = self.text.get(range.clone()).is_some_and(|line| line.ends_with(b"\n"));
         range.start..range.end - usize::from(newline)
     }
+}
+
+/// Whether a line is a comment that goes on after a lone CR. If all lines of a file end that way,
+/// the comment would swallow them.
+fn hides_lines(line: &[u8]) -> bool {
+    let line = line.trim_ascii();
+    line.starts_with(b"#") && line.contains(&b'\r')
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Notices times that are written in another unit than the load's precision.
 //!
-//! Invariant: a unit is suggested only if all times of a load point to it, because single points in
-//! 1970 may be intended.
+//! Invariant: a unit is suggested only if all times of a load point to it. Points in 1970 may be
+//! intended, so single lines are rejected only while every time in 1970 looks like another unit.
 
 use quorate_protocol::{
     batch::Batch,
@@ -43,6 +43,77 @@ pub(crate) fn suggest(times: Option<TimestampSpan>, given: Precision) -> Option<
         count(first) >= from && count(last) <= PLAUSIBLE_SECONDS.1.saturating_mul(per_second)
     };
     UNITS.into_iter().find(|unit| is_usual(*unit)).filter(|unit| *unit != given)
+}
+
+/// Refuses times in seconds, milliseconds or microseconds in a load whose user has given no
+/// precision. They would be stored in 1970.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct UnitCheck {
+    has_times: bool,
+    /// Whether a time in 1970 was plausible in no unit. Then the input is meant to lie there.
+    means_1970: bool,
+}
+
+impl UnitCheck {
+    /// Takes the times of a batch and their range. Returns whether its lines need
+    /// [`Self::check_line`].
+    ///
+    /// # Errors
+    /// With the reason, if these are the first times of the load, and all have another unit.
+    pub(crate) fn check_batch(
+        &mut self,
+        span: TimestampSpan,
+        times: impl Iterator<Item = i64>,
+    ) -> Result<bool, String> {
+        if !self.has_times
+            && let Some((name, option)) = other_unit(span)
+        {
+            return Err(format!(
+                "the first times, such as {}, look like {name}, and would be stored in 1970, so \
+                 nothing was written; add --precision {option}, or --precision ns if they are \
+                 nanoseconds",
+                span.0
+            ));
+        }
+
+        self.has_times = true;
+        if self.means_1970 || span.0 >= YEAR {
+            return Ok(false);
+        }
+        Ok(self.observe(times))
+    }
+
+    /// Takes times of the load. Returns whether some of them are a mistake.
+    pub(crate) fn observe(&mut self, times: impl Iterator<Item = i64>) -> bool {
+        self.has_times = true;
+        let mut has_other_unit = false;
+        for time in times.filter(|time| (0..YEAR).contains(time)) {
+            match other_unit((time, time)) {
+                Some(_) => has_other_unit = true,
+                None => self.means_1970 = true,
+            }
+        }
+        has_other_unit && !self.means_1970
+    }
+
+    /// Returns why a line is rejected if its time has another unit.
+    pub(crate) fn check_line(time: i64) -> Result<(), String> {
+        let Some((name, option)) = other_unit((time, time)) else { return Ok(()) };
+        Err(format!(
+            "the time looks like {name}, and would be stored in 1970; load such lines by \
+             themselves with --precision {option}, or add --precision ns if they are nanoseconds"
+        ))
+    }
+}
+
+/// The name and the value of `--precision` of the unit that times have, unless it is nanoseconds.
+fn other_unit(times: TimestampSpan) -> Option<(&'static str, &'static str)> {
+    match suggest(Some(times), Precision::Nanoseconds)? {
+        Precision::Seconds => Some(("seconds", "s")),
+        Precision::Milliseconds => Some(("milliseconds", "ms")),
+        Precision::Microseconds => Some(("microseconds", "us")),
+        _ => None,
+    }
 }
 
 /// Whether all times lie within a year of the Unix epoch, so that the numbers are probably not

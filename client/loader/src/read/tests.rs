@@ -1,6 +1,7 @@
 //! Tests of realistic files, from their bytes to their points.
 
 mod tables;
+mod times;
 
 use std::io::Cursor;
 
@@ -28,13 +29,13 @@ fn load(
     from: &InputCheckpoint,
     mut at: impl FnMut(&InputCheckpoint, usize),
 ) -> Loaded {
-    let remainder = input.skip(from).unwrap();
+    let options = Options { precision: Precision::Nanoseconds, default_time: 7 };
+    let remainder = input.skip(from, options).unwrap();
     let mut loaded = Loaded::default();
     if remainder == InputRemainder::Nothing && from.offset > 0 {
         return loaded;
     }
 
-    let options = Options { precision: Precision::Nanoseconds, default_time: 7 };
     let mut batches = start(input, BatchSize::new(Some(lines)), options).unwrap();
     while let Some(next) = batches.blocking_recv() {
         let parsed = match next {
@@ -114,7 +115,8 @@ fn text_is_read_as_people_save_it() {
     let latin1: Vec<u8> = lines.chars().map(|c| u8::try_from(u32::from(c)).unwrap()).collect();
     assert_eq!(read_as(&[], lines.as_bytes()), expected);
     assert_eq!(read_as(&[], format!("\u{feff}{lines}").as_bytes()), expected);
-    assert_eq!(read_as(&[], &utf16), expected);
+    assert_eq!(read_as(&[], &[b"\xff\xfe", &utf16[..]].concat()), expected);
+    assert_eq!(read_as(&["--encoding", "utf-16"], &utf16), expected);
     assert_eq!(read_as(&["--encoding", "latin1"], &latin1), expected);
     let refused = read_as(&[], &latin1);
     assert_eq!((refused.points.len(), refused.errors.len()), (0, 2));
@@ -122,9 +124,43 @@ fn text_is_read_as_people_save_it() {
 }
 
 #[test]
-fn lines_may_end_in_a_single_carriage_return() {
+fn text_in_another_encoding_is_never_stored_garbled() {
+    let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+    let lines = read_once(&[], &utf16("a,t=ü v=1 1\nb v=2 2"));
+    assert_eq!((lines.points.len(), lines.errors.len()), (0, 2));
+    assert!(lines.errors.iter().all(|error| error.contains("--encoding utf-16")), "{lines:?}");
+
+    let table = read_once(&["--format", "csv", "--measurement", "m"], &utf16("time,v\n1,2\n"));
+    assert!(table.stopped.unwrap().contains("--encoding utf-16"));
+
+    // The mark says UTF-8, and a line in Latin-1 was appended.
+    for words in [&[][..], &["--encoding", "latin1"]] {
+        let joined = read_once(words, b"\xef\xbb\xbfa,t=\xc3\xbc v=1 1\na,t=\xfc v=2 2\n");
+        assert_eq!(joined.points, ["a,t=ü v=1 1"]);
+        assert!(joined.errors[0].starts_with("2:5 not UTF-8"), "{joined:?}");
+    }
+}
+
+#[test]
+fn joined_files_keep_their_own_marks_and_line_ends() {
+    let lines = "a s=\"x\r\ny\" 1\n\u{feff}a s=\"x\r\ny\" 2\r\n\u{feff}a v=3 3\r";
+    let expected = points(&["a s=\"x\r\ny\" 1", "a s=\"x\ny\" 2", "a v=3 3"]);
+    assert_eq!(read_as(&[], lines.as_bytes()), expected);
+
+    let table = "\u{feff}s,time\r\na,1\r\n\u{feff}s,time\r\u{feff}\"b\nc\",2\r";
+    let words = ["--format", "csv", "--measurement", "m"];
+    assert_eq!(read_as(&words, table.as_bytes()), points(&["m s=\"a\" 1", "m s=\"b\nc\" 2"]));
+
+    let exact = points_of(&["--encoding", "bytes"], "\u{feff}a v=1 1\n".as_bytes());
+    assert_eq!(exact, ["\u{feff}a v=1 1"]);
+}
+
+#[test]
+fn only_rows_of_csv_may_end_in_a_single_carriage_return() {
     for file in ["a v=1 1\rb v=2 2\r", "# made on a Mac\ra v=1 1\rb v=2 2\n"] {
-        assert_eq!(read_as(&[], file.as_bytes()), points(&["a v=1 1", "b v=2 2"]), "{file:?}");
+        let refused = read_once(&[], file.as_bytes());
+        assert_eq!((refused.points.len(), refused.errors.len()), (0, 1), "{file:?}");
+        assert!(refused.errors[0].contains("convert the line ends"), "{refused:?}");
     }
     for line in ["a s=\"x\ry\" 1", "a,t=x\ry v=1 1"] {
         assert_eq!(points_of(&[], format!("{line}\n").as_bytes()), [line]);
