@@ -147,9 +147,9 @@ fn joined_files_keep_their_own_marks_and_line_ends() {
     let expected = points(&["a s=\"x\r\ny\" 1", "a s=\"x\ny\" 2", "a v=3 3"]);
     assert_eq!(read_as(&[], lines.as_bytes()), expected);
 
-    let table = "\u{feff}s,time\r\na,1\r\n\u{feff}s,time\r\u{feff}\"b\nc\",2\r";
+    let table = "\u{feff}s,time\r\na,1\r\n\u{feff}s,time\r\u{feff}\"b\nc,d\",2\r";
     let words = ["--format", "csv", "--measurement", "m"];
-    assert_eq!(read_as(&words, table.as_bytes()), points(&["m s=\"a\" 1", "m s=\"b\nc\" 2"]));
+    assert_eq!(read_as(&words, table.as_bytes()), points(&["m s=\"a\" 1", "m s=\"b\nc,d\" 2"]));
 
     let exact = points_of(&["--encoding", "bytes"], "\u{feff}a v=1 1\n".as_bytes());
     assert_eq!(exact, ["\u{feff}a v=1 1"]);
