@@ -35,7 +35,7 @@ use crate::{
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), quorate_loader::Error> {
 /// let table = "time;floor;temp\n2024-01-01;2;21,5\n";
-/// let csv = CsvOptions::new().measurement("room").tags(["floor"]);
+/// let csv = CsvOptions::new().measurement("room").tags(["floor"]).timezone("UTC");
 /// let options = LoadOptions::new("metrics").format(Format::Csv).csv(csv);
 /// let mut lines = Vec::new();
 /// dry_run(Source::reader("table", table.as_bytes()), &options, &mut lines).await?;

@@ -84,7 +84,7 @@ impl LoadOptions {
     }
 
     /// The unit of numeric times. The default is nanoseconds, but without this option a load
-    /// refuses line protocol whose times look like seconds, milliseconds or microseconds.
+    /// refuses times that look like seconds, milliseconds or microseconds.
     pub fn precision(mut self, precision: Precision) -> Self {
         self.precision = precision;
         self.has_precision = true;

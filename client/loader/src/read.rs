@@ -57,7 +57,7 @@ pub(crate) struct ParsedBatch {
     pub(crate) notes: Vec<String>,
     /// The range of the times that the lines state.
     pub(crate) times: Option<TimestampSpan>,
-    /// Number of CSV rows that replace an earlier row with the same tags and time.
+    /// Number of CSV rows that are rejected because they would replace values of an earlier row.
     pub(crate) repeated: usize,
     /// The checkpoint after this batch, and the raw bytes read by then. None if the load cannot
     /// resume there.
@@ -80,19 +80,6 @@ impl ParsedBatch {
     /// has rules of its own.
     pub(crate) fn is_line_protocol(&self) -> bool {
         !self.chunks.iter().any(|chunk| matches!(chunk.format, ChunkFormat::Rows(_)))
-    }
-
-    /// Counts the rows of CSV that replace an earlier row.
-    fn count_repeats(&mut self, repeats: &mut RepeatedRowDetector) {
-        let tables = self.chunks.iter().filter_map(|chunk| match &chunk.format {
-            ChunkFormat::Rows(rows) => Some(rows.spreads_points()),
-            _ => None,
-        });
-        self.repeated = match tables.max() {
-            Some(true) => repeats.count_by_field(&self.batch),
-            Some(false) => repeats.count(&self.batch),
-            None => 0,
-        };
     }
 }
 
@@ -117,7 +104,7 @@ pub(crate) fn start(
     let OpenInput { mut source, name, raw_bytes, checkpoint, hash, mut selector, times, .. } =
         input;
     let env = times.env.clone();
-    selector.set_precision(options.precision);
+    selector.set_precision(options.precision, times.has_precision());
     selector.resume(checkpoint.before.as_ref());
     let cutter = selector.cutter(checkpoint.line);
 
@@ -305,9 +292,12 @@ impl BatchParser {
         for chunk in chunks {
             parsed.add(chunk, self.options);
         }
+        if let Err(reason) = self.repeats.reject_replacing(&mut parsed, self.options) {
+            let _ = self.out.blocking_send(Err(Error::Content { name: self.name.clone(), reason }));
+            return None;
+        }
         parsed.times = span(&parsed.batch, self.options);
         self.apply_time_rules(&mut parsed)?;
-        parsed.count_repeats(&mut self.repeats);
 
         // No checkpoint is saved before the header, so that a load of CSV without a header never
         // counts as finished.

@@ -62,19 +62,22 @@ how to read it. Lines end in LF or CR LF, and rows of CSV may also end in CR.
 CSV: the header is the first row with a column for the time. Columns are fields, except those in
 --tags and those that the measurement already has as tags and not as fields; '--columns id=field' overrides
 that. A field that the database has keeps its type. A new one is a float if its first cells are
-numbers, otherwise a boolean or a string; '--columns count=integer,id=string' decides it. Empty cells
-are left out. If the first rows can be read in more than one way, nothing is written, and the error
-says what to type. A later row that does not fit, or whose number would lose digits, is rejected. Tables
+numbers, otherwise a boolean or a string; '--columns count=integer,id=string' decides it. Empty cells,
+dashes and the texts of --missing are left out, and so are rows of units under the header. If the first rows
+can be read in more than one way, or would lose values, nothing is written, and the error says what to type.
+A later row that does not fit is rejected. One that shows earlier rows to be misread stops the load. Tables
 from InfluxDB (annotated CSV) need no flags; #constant, #concat and #timezone are refused. --dry-run asks
 no cluster, so it shows all fields as new ones, and tags as fields unless the file or --tags declares them.
 
 Times in CSV: a pattern is that of strftime. %f is the decimals of a second, 24:00 is the end of a day, and
 a year, month or week stands for its beginning. An abbreviation such as CEST needs its --timezone.
+So do times without a zone, unless the machine is in UTC.
 '--time-format spreadsheet' reads days such as 45292.25. Rows in the hour that clocks repeat in autumn are
 rejected without --repeated-hour; with 'order', each series is in the first pass until its clock jumps.
 
-Rows of CSV with the same tags and time replace each other, and the load warns of that. Beyond 900,000
-rows it compares whole batches and a sample of the rest. A continued load compares only its own rows.
+A row of CSV is refused if it has the tags and the time of an earlier row, but another value. Beyond 900,000
+rows or 4 million values, the load compares a row with the latest rows and a sample of the rest. A continued
+load compares only its own rows.
 
 Compressed input: gzip and zstd are detected, also on standard input. If the data is damaged or cut
 off, the load writes the whole lines before that point and ends with an error. zstd windows above

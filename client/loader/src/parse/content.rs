@@ -91,10 +91,13 @@ impl LineSelector {
         }
     }
 
-    /// Sets the unit of numeric times.
-    pub(crate) fn set_precision(&mut self, precision: Precision) {
+    /// Sets the unit of numeric times, and whether the user has given it.
+    pub(crate) fn set_precision(&mut self, precision: Precision, is_given: bool) {
         if let Self::Rows(tables) = self {
             tables.set_precision(precision);
+            if is_given {
+                tables.trust_precision();
+            }
         }
     }
 

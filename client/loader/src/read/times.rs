@@ -52,6 +52,11 @@ impl LineTimes {
         }
     }
 
+    /// Whether the user has given the precision.
+    pub(super) const fn has_precision(&self) -> bool {
+        self.unit.is_none()
+    }
+
     /// Continues after earlier runs, whose lines have stated these times.
     pub(crate) fn resume(&mut self, times: Option<TimestampSpan>) {
         if let Some((unit, (first, last))) = self.unit.as_mut().zip(times) {

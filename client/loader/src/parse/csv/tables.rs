@@ -28,6 +28,7 @@ use super::{
     units::MAX_UNIT_ROWS,
 };
 use crate::parse::{
+    advice::ZERO_BYTES,
     chunk::{ChunkFormat, LineChunk},
     content::{LoadStop, SelectedLines},
 };
@@ -136,6 +137,10 @@ impl CsvTables {
     /// At the end of the input: the error message if no header was found.
     pub(crate) fn missing(&self) -> Option<String> {
         let first = self.first.as_ref().filter(|_| self.heading.table.is_none())?;
+
+        if first.contains('\0') {
+            return Some(format!("no row is a header, and {ZERO_BYTES}"));
+        }
 
         // pandas writes its index as a first column without a name.
         let is_separator = |byte: &u8| self.separators().contains(byte);
