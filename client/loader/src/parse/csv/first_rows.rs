@@ -11,6 +11,7 @@ use super::{
     header::{ColumnRole, CsvColumn, TIME_COLUMN_NAMES},
     rows::{CsvRowError, CsvRowFormat},
     time::is_plain_date,
+    zone::offset_in_name,
 };
 use crate::parse::{chunk::LineChunk, precision::YEAR};
 
@@ -26,6 +27,10 @@ const CLOCK_PATTERNS: [&str; 5] = ["", " %H:%M", " %H:%M:%S%.f", " %I:%M %p", " 
 /// Fails if the first rows of a load have a stray quote, values in a column without a name, or
 /// times whose zone is unknown. Later rows with these faults are rejected one by one.
 pub(super) fn check_losses(rows: &CsvRowFormat, chunk: &LineChunk) -> Result<(), String> {
+    let time_columns = rows.table.columns.iter().filter(|column| column.role == ColumnRole::Time);
+    let mut offsets = time_columns.filter_map(|column| offset_in_name(&column.name));
+    let named_offset = offsets.next().filter(|_| !rows.settings.has_timezone());
+
     for (row, line) in chunk.rows() {
         let describe = |error: CsvRowError| format!("line {line}: {}", error.reason);
         rows.check_quotes(row).map_err(describe)?;
@@ -33,6 +38,13 @@ pub(super) fn check_losses(rows: &CsvRowFormat, chunk: &LineChunk) -> Result<(),
         // A row without a time is rejected in any case, and shows nothing about the table.
         if rows.check_time(row).is_ok() {
             rows.with_entries(row, |entries| rows.check_unnamed(entries)).map_err(describe)?;
+            if let Some(offset) = named_offset.filter(|_| rows.lacks_zone(row)) {
+                return Err(format!(
+                    "line {line}: the time has no zone, but the name of its column has one; {} \
+                     reads the times in that zone",
+                    shell::option("--timezone", &offset.to_string())
+                ));
+            }
             rows.check_time_with(&rows.settings.times, row).map_err(describe)?;
         }
     }

@@ -160,6 +160,15 @@ fn parse_explicit_zone(name: &str) -> Option<DefaultTimeZone> {
     offset(word).or_else(one_digit).map(DefaultTimeZone::Offset)
 }
 
+/// The offset other than zero that a column's name has, as in `Date Time, GMT+02:00`.
+pub(super) fn offset_in_name(name: &str) -> Option<FixedOffset> {
+    let start = name.find("GMT").or_else(|| name.find("UTC"))?;
+    match parse_explicit_zone(name[start..].trim_end_matches([')', ']']))? {
+        DefaultTimeZone::Offset(offset) if offset.local_minus_utc() != 0 => Some(offset),
+        _ => None,
+    }
+}
+
 /// Reads `+02:00`, `+0200` or `+02`.
 fn offset(text: &str) -> Option<FixedOffset> {
     let (sign, digits) = match text.split_at_checked(1)? {

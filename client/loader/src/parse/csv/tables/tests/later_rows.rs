@@ -104,6 +104,18 @@ fn times_without_a_zone_are_refused_outside_utc() {
     assert!(matches!(&errors[..], [only] if only.contains("--timezone UTC")), "{errors:?}");
 }
 
+#[test]
+fn times_without_a_zone_are_refused_if_their_column_names_an_offset() {
+    let options = |name| [&M[..], &["--time", name]].concat();
+    for (name, offset) in [("Date Time, GMT+02:00", "+02:00"), ("Time (UTC-5)", "-05:00")] {
+        let text = format!("\"{name}\",v\n2024-07-01 13:00,1\n");
+        assert!(stopped(&options(name), &text).contains(offset), "{name}");
+    }
+
+    let text = "Time (UTC+00:00),v\n1970-01-01 00:00,1\n";
+    assert_eq!(read_in(&tables(&options("Time (UTC+00:00)")), text, 100).0, ["m v=1 0"]);
+}
+
 /// Options cannot be added to a load that resumes, so the new refusals would end it for good.
 #[test]
 fn a_load_that_0_1_11_has_begun_continues_as_it_began() {
