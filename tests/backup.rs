@@ -418,6 +418,27 @@ fn a_restore_says_what_retention_will_delete_and_can_keep_it() {
 /// The fixture has an image, a rows file of which a part was overwritten, deletions, a token and a
 /// grant.
 #[test]
+fn a_policy_whose_groups_outlast_its_retention_restores() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 4_170).await;
+        let client = cluster.client().await;
+        let options = PolicyOptions::default().retention(Duration::from_secs(720));
+        client.admin().create_database_with(DATABASE, &options).await.unwrap();
+        let dir = TempDir::new().unwrap();
+        back_up(&client, &dir).await;
+
+        restore(&client, dir.path(), named("copy")).await.unwrap();
+        let map = client.map();
+        let durations = |database| {
+            let policy = map.database_named(database).unwrap().policy_named(None).unwrap();
+            (policy.duration, policy.group_duration)
+        };
+        assert_eq!(durations("copy"), durations(DATABASE));
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn a_backup_of_the_first_format_restores() {
     let root = quorate_tests::harness::archive::extract(
         &Path::new(env!("CARGO_MANIFEST_DIR")).join("backup/format-1.tar.zst"),

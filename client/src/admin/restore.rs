@@ -579,6 +579,11 @@ fn with_free_space(mut nodes: Vec<NodeId>, plan: &MovePlan) -> Vec<NodeId> {
 
 fn spec_of(policy: &Policy) -> PolicySpec {
     let Policy { duration, group_duration, replication, .. } = *policy;
+
+    // Groups are longer than the retention only by default, as for a retention under an hour. Such
+    // a length cannot be asked for, and 0 chooses it again.
+    let fits = duration == 0 || group_duration <= duration;
+    let group_duration = if fits { group_duration } else { 0 };
     PolicySpec { name: policy.name.clone(), duration, group_duration, replication }
 }
 
