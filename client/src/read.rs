@@ -204,8 +204,7 @@ pub(crate) async fn list(
 ) -> Result<NameStream, Error> {
     query.check_without_rows()?;
     // Ignore the query's times and fields, because the shards' series indexes cannot filter by
-    // them. If the owners are too old to list from their index, the client scans their rows
-    // instead, and must find the same names.
+    // them.
     let Selection { measurement, condition, .. } = query.selection(query.output());
     let all_rows = Selection { measurement, condition, ..Selection::default() };
     let evaluator = compile(all_rows, query::encoded_bytes(listed))?;

@@ -40,10 +40,7 @@ use crate::{
     arrivals::ArrivalLedger,
     context::NodeContext,
     handoff::Handoff,
-    repair::{
-        RepairService,
-        hint_limit::{self, HintBacklog},
-    },
+    repair::{RepairService, hint_limit::HintBacklog},
     replica::LocalReplicas,
     shard::ShardStore,
 };
@@ -95,14 +92,13 @@ impl AntiEntropy {
     }
 }
 
-/// Whether anti-entropy runs on this node. It is off if `compare_s` is 0, or if a simulation makes
-/// the node act as a release without it.
+/// Whether anti-entropy runs on this node. It is off if `compare_s` is 0.
 fn is_enabled(cx: &NodeContext) -> bool {
-    cx.config.compare_s > 0 && cx.pool.dialer().local().minor >= Arrivals::MINOR
+    cx.config.compare_s > 0
 }
 
 /// A report on undelivered hints. It is appended to the answer to [`Arrivals`], the request for a
-/// node's recent writes. Nodes send it since protocol minor version [`hint_limit::MINOR`].
+/// node's recent writes.
 #[derive(Debug, Serialize, Deserialize)]
 struct HintReport {
     /// The hints that the answering node holds for the asking node.
@@ -133,16 +129,13 @@ pub(crate) fn answer(
     };
     let (position, list) = anti_entropy.ledger.since(&cursors.into_iter().collect(), may_own);
 
-    let mut payload = postcard::to_stdvec(&list).map_err(malformed)?;
-    if anti_entropy.cx.pool.dialer().local().minor >= hint_limit::MINOR {
-        let limit = &anti_entropy.repairs.hint_limit;
-        let (bytes, shards) = anti_entropy.handoff.remaining(asker);
-        let listed = list.iter().map(|(shard, _)| *shard);
-        let report = HintReport {
-            held: HintBacklog { rate_limit: limit.own_limit(), bytes, shards },
-            awaited: listed.filter(|shard| limit.pacing(*shard).is_none()).collect(),
-        };
-        payload = postcard::to_extend(&report, payload).map_err(malformed)?;
-    }
+    let limit = &anti_entropy.repairs.hint_limit;
+    let (bytes, shards) = anti_entropy.handoff.remaining(asker);
+    let listed = list.iter().map(|(shard, _)| *shard);
+    let report = HintReport {
+        held: HintBacklog { rate_limit: limit.own_limit(), bytes, shards },
+        awaited: listed.filter(|shard| limit.pacing(*shard).is_none()).collect(),
+    };
+    let payload = postcard::to_stdvec(&(&list, report)).map_err(malformed)?;
     Ok((ArrivalList { position, hints: anti_entropy.handoff.pending(asker) }, payload.into()))
 }

@@ -7,8 +7,7 @@
 //!
 //! Invariants: setting this node's wall clock does not shift its estimate of the other clocks,
 //! because their last readings are extrapolated with the monotonic clock. Without a median nothing
-//! expires. The clock of a member that is down is extrapolated from its last reading. A member with
-//! minor version 0 cannot report its clock, and does not count.
+//! expires. The clock of a member that is down is extrapolated from its last reading.
 
 mod ask;
 mod floor;
@@ -47,15 +46,7 @@ pub(crate) struct ClusterClock {
 }
 
 /// The last readings of the other members' clocks.
-type PeerClocks = BTreeMap<NodeId, PeerClock>;
-
-/// The last answer of one member.
-#[derive(Clone, Copy, Debug)]
-enum PeerClock {
-    /// The member speaks minor version 0, and cannot report its clock.
-    Unsupported,
-    Clock(ClockReading),
-}
+type PeerClocks = BTreeMap<NodeId, ClockReading>;
 
 /// A clock that was read.
 #[derive(Clone, Copy, Debug)]
@@ -132,16 +123,16 @@ impl ClusterClock {
     fn is_due(&self, node: NodeId, connection: u64, every: Duration) -> bool {
         let every = u64::try_from(every.as_nanos()).unwrap_or(u64::MAX);
         match self.readings.locked().get(&node) {
-            Some(PeerClock::Clock(reading)) => {
+            Some(reading) => {
                 let age = self.own.steady_ns().saturating_sub(reading.at_ns);
                 reading.connection != connection || age >= every
             }
-            Some(PeerClock::Unsupported) | None => true,
+            None => true,
         }
     }
 
-    fn record(&self, node: NodeId, clock: PeerClock) {
-        self.readings.locked().insert(node, clock);
+    fn record(&self, node: NodeId, reading: ClockReading) {
+        self.readings.locked().insert(node, reading);
     }
 
     /// Computes a new estimate from the readings of these other members.
@@ -157,12 +148,12 @@ impl ClusterClock {
         let mut error_ns = 0;
         for node in others {
             match peers.get(node) {
-                Some(PeerClock::Clock(reading)) => {
+                Some(reading) => {
                     let since = at_ns.saturating_sub(reading.at_ns);
                     clocks.push(reading.wall_ns.saturating_add(since));
                     error_ns = error_ns.max(reading.error_ns);
                 }
-                Some(PeerClock::Unsupported) => {}
+
                 None => unknown += 1,
             }
         }

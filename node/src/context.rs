@@ -42,9 +42,6 @@ use crate::{
 
 /// How long a node that is behind waits for its own map before it answers `StaleMeta`.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The oldest minor version of the protocol that may share a cluster with this one; see "Version
-/// skew" in `SPEC.md`.
-const OLDEST_NODE_MINOR: u16 = 5;
 
 /// The state that all modules of a node share.
 pub(crate) struct NodeContext {
@@ -141,13 +138,6 @@ impl NodeContext {
 
     pub(crate) fn meta_failure(&self, error: &MetaError) -> Failure {
         self.failure(error.code(), error.to_string())
-    }
-
-    /// Whether a node that has negotiated this minor version is too old to share a cluster with
-    /// this one. The limit does not apply to clients.
-    pub(crate) fn is_too_old(&self, minor: u16) -> bool {
-        // In a simulation, this node may itself stand in for an earlier version.
-        minor < OLDEST_NODE_MINOR.min(self.pool.dialer().local().minor)
     }
 
     /// The latest time that a point of a live write may have now. No shard group is created for a

@@ -39,7 +39,6 @@ use crate::{
     data::DataDir,
     hint_delivery::HintDeliveries,
     members::{ClusterMembership, new_id},
-    meta::raft::HANDOVER,
     notice::notice,
     repair::{RepairService, marks, push_missing},
 };
@@ -166,12 +165,8 @@ fn is_removed(map: &ClusterMap, node: NodeId) -> bool {
 async fn wait_until_vote_is_dropped(departure: &NodeDeparture, timeout: Duration) {
     let mut until = Instant::now() + timeout;
     loop {
-        match vote_counts(&departure.cx).await {
-            Some(false) => return,
-            // Only nodes of an earlier release are reachable, so this node relies on its own
-            // configuration.
-            None if !is_voter(&departure.cx) || Instant::now() >= until => return,
-            _ => {}
+        if !vote_counts(&departure.cx).await {
+            return;
         }
         if Instant::now() >= until {
             until += timeout;
@@ -224,43 +219,29 @@ async fn has_lost_vote(cx: &NodeContext, node: NodeId, index: MetaIndex) -> bool
         return true;
     }
     if node == cx.node {
-        return vote_counts(cx).await == Some(false);
+        return !vote_counts(cx).await;
     }
 
     // Before this node has the change, its voters may be from before the other node got its vote.
     is_current && cx.meta.voters().await.is_some_and(|voters| !voters.contains(&node))
 }
 
-/// Whether this node is a voter by its own configuration, which may not be committed.
-fn is_voter(cx: &NodeContext) -> bool {
-    let role = cx.meta.role();
-    let votes = matches!(role, RaftRole::Leader | RaftRole::Follower);
-    votes && cx.meta.members().contains(&cx.node)
-}
-
-/// Whether this node is a voter in the committed configuration. Returns `None` if only nodes of an
-/// earlier release can be asked.
-async fn vote_counts(cx: &NodeContext) -> Option<bool> {
+/// Whether this node is a voter in the committed configuration.
+async fn vote_counts(cx: &NodeContext) -> bool {
     let without = |voters: Option<Vec<NodeId>>| voters.is_some_and(|all| !all.contains(&cx.node));
     if without(cx.meta.voters().await) {
-        return Some(false);
+        return false;
     }
 
     // This node may never receive that configuration, so ask the peers too.
-    let mut capable = cx.pool.up();
-    let alone = capable.is_empty();
-    capable.retain(|peer| peer.welcome().minor >= HANDOVER);
-    if capable.is_empty() && !alone {
-        return None;
-    }
-    for connection in capable {
+    for connection in cx.pool.up() {
         let deadline = Instant::now() + Duration::from_millis(cx.config.leaving.answer_ms);
         let answer = connection.request(&RaftVoters {}, Bytes::new(), deadline).await;
         if answer.is_ok_and(|(answer, _)| without(answer.voters)) {
-            return Some(false);
+            return false;
         }
     }
-    Some(true)
+    true
 }
 
 /// Installs a peer's map if it says that this node has left. Other maps arrive through Raft.

@@ -22,12 +22,20 @@ pub struct Peer {
     pub minor: u16,
     /// A number that is unique among the sessions of this process.
     pub session: u64,
-    /// The peer's introduction, if both sides speak a minor version that has introductions.
+    /// The peer's introduction, unless it is a minimal client.
     pub introduction: Option<Arc<Introduction>>,
 }
 
 impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.identity, self.addr)
+    }
+}
+
+impl Peer {
+    /// Whether the peer is a minimal client, which may only write, scan and read the map.
+    #[must_use]
+    pub const fn is_minimal(&self) -> bool {
+        self.minor == quorate_protocol::hello::MINIMAL_MINOR
     }
 }

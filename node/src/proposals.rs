@@ -26,7 +26,7 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::context::{NodeContext, audit};
+use crate::context::{NodeContext, audit, author::ForwardedRequest};
 use crate::{disk_watch::SUSPECT, meta::MetaError};
 
 /// How long a member may take to answer before a group is ended.
@@ -121,7 +121,7 @@ async fn check_all_answer(cx: &NodeContext, group: GroupId) -> Result<(), Failur
     let silent: Vec<_> =
         join_all(members.into_iter().map(ask)).await.into_iter().flatten().collect();
     let needed =
-        map.group(group).and_then(|(_, group)| group_end::needed_to_end(cx, &map, group, &silent));
+        map.group(group).and_then(|(_, group)| group_end::needed_to_end(&map, group, &silent));
     needed.map(|node| map.name_of(node)).map_or(Ok(()), |silent| {
         let detail = format!("node {silent} does not answer");
         Err(cx.failure(Code::NotReady, detail))
@@ -202,7 +202,7 @@ async fn send_to_leader<R: Request + Clone>(
         return Err(cx.failure(Code::NoLeader, format!("leader {leader} is unreachable")));
     };
     let max_bytes = cx.config.transport.max_message as usize;
-    let request = cx.for_leader(&connection, request.clone(), deadline).await?;
+    let request = ForwardedRequest::new(request.clone());
     match connection.exchange(&request, payload, deadline, max_bytes).await {
         Ok(reply) => Ok(reply),
         Err(RequestError::Failure(failure)) => Err(failure),

@@ -160,9 +160,7 @@ async fn request_repair(
     task: RepairTask,
 ) -> Result<(Repaired, FailedOwners), ReconcileError> {
     let connection = cx.connection(owner).ok_or(ReconcileError::Down)?;
-    if connection.welcome().minor < Repair::MINOR {
-        return Err(ReconcileError::Old);
-    }
+
     // An owner whose disk hangs keeps reporting progress, so the idle timeout alone would never
     // fire.
     let repaired = follow_repair(cx, &connection, task);
@@ -190,11 +188,7 @@ async fn follow_repair(
 
     let deadline = Instant::now() + IDLE_TIMEOUT;
     let can_wait = task.pacing != RepairPacing::Exempt;
-    let mut stream = if connection.welcome().minor >= hint_limit::MINOR {
-        connection.open_stream_with(&request, &can_wait, deadline).await?
-    } else {
-        connection.open_stream(&request, Bytes::new(), deadline).await?
-    };
+    let mut stream = connection.open_stream_with(&request, &can_wait, deadline).await?;
 
     let mut last = (Repaired::default(), Bytes::new());
     while let Some(frame) =

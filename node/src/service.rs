@@ -193,17 +193,7 @@ impl Service for NodeService {
         addresses::seen(&self.services.cx, peer);
         let node = peer.node;
         let minor = peer.minor;
-        // A member that runs too old a release is still served, because refusing it could cost the
-        // cluster its Raft majority.
-        if node != NodeId(0) && self.services.cx.is_too_old(minor) {
-            tracing::warn!(
-                %node,
-                minor,
-                help = "upgrade that member now",
-                "a member is too old to run beside this version, so its replicas may not be \
-                 compared"
-            );
-        }
+
         if node != NodeId(0) && self.services.cx.meta.is_news(node, minor) {
             let services = Arc::clone(&self.services);
             self.services
@@ -253,9 +243,9 @@ impl Service for NodeService {
 
             // Like `stream!`, for requests that carry the epoch of their shard after the body.
             macro_rules! stream_in_epoch {
-                ($request:ty, $answer:ident) => {
-                    match request.message_with_more::<$request, Epoch>() {
-                        Ok((body, epoch)) => services.$answer(body, epoch, peer.minor, reply).await,
+                ($request:ty, $answer:ident $(, $peer:expr)?) => {
+match request.message_with_more::<$request, Epoch>() {
+                        Ok((body, epoch)) => services.$answer($($peer,)? body, epoch, reply).await,
                         Err(error) => reply.fail(malformed(&services, &error)).await,
                     }
                 };
@@ -278,20 +268,18 @@ impl Service for NodeService {
             }
 
             match request.op {
-                Scan::OP => return stream_in_epoch!(Scan, scan),
+                Scan::OP => return stream_in_epoch!(Scan, scan, &peer),
                 Select::OP => {
                     return match query::select_op::decode(&request) {
-                        Ok((body, epoch, cut)) => {
-                            services.select(body, epoch, cut, peer.minor, reply).await
-                        }
+                        Ok((body, epoch, cut)) => services.select(body, epoch, cut, reply).await,
                         Err(error) => reply.fail(malformed(&services, &error)).await,
                     };
                 }
                 List::OP => return stream_in_epoch!(List, names),
-                ListUnion::OP => return stream!(ListUnion, list_union, &peer),
+                ListUnion::OP => return stream!(ListUnion, list_union),
                 Gather::OP => {
                     return match request.message_with_more::<Gather, u32>() {
-                        Ok((body, cut)) => services.gather(&peer, body, cut, reply).await,
+                        Ok((body, cut)) => services.gather(body, cut, reply).await,
                         Err(error) => reply.fail(malformed(&services, &error)).await,
                     };
                 }
@@ -303,8 +291,7 @@ impl Service for NodeService {
                     return match request.message_with_more::<Pull, bool>() {
                         Ok((body, compress)) => {
                             let shard = body.shard;
-                            let answer =
-                                services.pull(body, compress == Some(true), peer.minor, reply);
+                            let answer = services.pull(body, compress == Some(true), reply);
                             services.repairs.on_behalf_of(peer.node, shard, answer).await
                         }
                         Err(error) => reply.fail(malformed(&services, &error)).await,
@@ -341,7 +328,7 @@ async fn refusal_for(services: &NodeServices, peer: &Peer, request: &Frame) -> O
         return Some(refused);
     }
     let refused = services.refused_by_grants(peer, request).await;
-    if let Some(refused) = refused.or_else(|| services.refused_by_types(peer, request)) {
+    if let Some(refused) = refused.or_else(|| services.refused_to_minimal_client(peer, request)) {
         return Some(refused);
     }
     // A duplicate process still reports its state to clients. It must not answer members, because

@@ -38,10 +38,7 @@ use crate::{
     marks::Marks,
     meta::Gap,
     replica::LocalReplicas,
-    shard::{
-        FORMAT, ShardStore,
-        retention::{self, LiveShards},
-    },
+    shard::retention::{self, LiveShards},
     tasks::{cardinality::SeriesWatch, checkpoint::JournalCheckpointer},
 };
 
@@ -62,25 +59,6 @@ pub(crate) async fn follow_map(cx: Arc<NodeContext>) {
             biased;
             changed = watch.changed() => if changed.is_err() { return },
             () = sleep(LEFT_MEMBER_CHECK_INTERVAL), if lingering => {}
-        }
-    }
-}
-
-/// Tells the store which format it may begin to write: before this function returns, and then
-/// whenever the members or their versions change.
-pub(crate) fn follow_format(cx: Arc<NodeContext>, shards: ShardStore) -> impl Future<Output = ()> {
-    let mut maps = cx.meta.watch();
-    let mut spoken = cx.meta.watch_spoken();
-    let allow = move || shards.allow_format(cx.check_format(FORMAT).map_or(1, |()| FORMAT));
-    allow();
-    async move {
-        loop {
-            tokio::select! {
-                biased;
-                Ok(()) = maps.changed() => allow(),
-                Ok(()) = spoken.changed() => allow(),
-                else => return,
-            }
         }
     }
 }

@@ -15,8 +15,11 @@ use crate::{
 pub const ALPN: &[u8] = b"quorate/1";
 /// The highest minor version this side speaks.
 pub const MINOR: u16 = 10;
-/// The first minor version in which both sides append an `Introduction` to their first message.
-pub const INTRODUCED: u16 = 1;
+/// The lowest minor version that a peer may speak, unless it is a minimal client.
+pub const OLDEST_MINOR: u16 = 9;
+/// The minor version of a *minimal client*, which knows only what it needs to write and to scan.
+/// It sends no [`Introduction`], and gets none.
+pub const MINIMAL_MINOR: u16 = 0;
 
 /// The first message on a connection, which the side that dialled sends. Op `0x0001`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,8 +58,8 @@ pub struct Welcome {
     pub credit: u64,
 }
 
-/// What a peer says about itself after [`Hello`] or [`Welcome`], since protocol 1.1. No certificate
-/// proves these claims, so the receiver must check any that it relies on.
+/// What a peer says about itself after [`Hello`] or [`Welcome`]. No certificate proves these
+/// claims, so the receiver must check any that it relies on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
     /// The address at which the node is reached, as `HOST:PORT`. It is empty for clients.

@@ -293,14 +293,9 @@ pub struct Ping {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pong {}
 
-/// Asks a node for the time on its wall clock. Op `0x0004`, since protocol 1.1.
+/// Asks a node for the time on its wall clock. Op `0x0004`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadClock {}
-
-impl ReadClock {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 1;
-}
 
 /// A node's reading of its own clock and of the cluster's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -89,12 +89,6 @@ impl Selection {
             _ => None,
         }
     }
-
-    /// The first minor version of the protocol whose nodes can evaluate this selection.
-    #[must_use]
-    pub const fn minor(&self) -> u16 {
-        if self.grouping.is_some() { 5 } else { 3 }
-    }
 }
 
 impl Default for Selection {

@@ -3,25 +3,16 @@
 //! Invariants: no error contains a hash. A hash that is not accepted leaves its user locked, so no
 //! login becomes easier than it was in InfluxDB.
 
-use std::time::Duration;
-
 use base64::{
     Engine as _, alphabet,
     engine::{GeneralPurpose, general_purpose::NO_PAD},
 };
-use quorate_client::Client;
-use quorate_protocol::{definition::PasswordHash, id::NodeId};
-
-use crate::error::Error;
+use quorate_protocol::definition::PasswordHash;
 
 /// bcrypt writes Base64 with an alphabet of its own.
 const BASE64: GeneralPurpose = GeneralPurpose::new(&alphabet::BCRYPT, NO_PAD);
 /// The number of characters of the salt. The digest follows without a separator.
 const SALT_CHARACTERS: usize = 22;
-/// The first release whose nodes speak [`PasswordHash::BCRYPT_MINOR`].
-const FIRST_RELEASE: [u32; 3] = [0, 1, 9];
-/// The timeout for asking the members for their versions.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The components of a hash such as `$2a$10$SALTDIGEST`.
 struct BcryptComponents {
@@ -80,33 +71,6 @@ pub(crate) fn salt(text: &str) -> Option<[u8; 16]> {
     BcryptComponents::from_text(text).map(|hash| hash.salt)
 }
 
-/// The names of the members that are not known to verify bcrypt hashes. A member that is down is
-/// among them, because it may come back with an older version and then refuse the right passwords.
-pub(crate) async fn older_members(client: &Client) -> Result<Vec<String>, Error> {
-    let admin = client.admin();
-    let map = client.current_map(STATUS_TIMEOUT).await?;
-    let report = admin.cluster_status(STATUS_TIMEOUT).await?;
-
-    let verifies_bcrypt = |node: NodeId| {
-        if let Some(minor) = admin.minor_version(node) {
-            return minor >= PasswordHash::BCRYPT_MINOR;
-        }
-
-        // The client has no connection to this member, but another node may have reached it.
-        let answer = report.members.iter().find(|(member, _)| *member == node);
-        let answer = answer.and_then(|(_, answer)| answer.as_ref().ok());
-        answer.is_some_and(|answer| is_release_with_bcrypt(&answer.status.version))
-    };
-
-    let older = map.active_nodes().filter(|node| !verifies_bcrypt(node.id));
-    Ok(older.map(|node| node.name.clone()).collect())
-}
-
-fn is_release_with_bcrypt(version: &str) -> bool {
-    let numbers = version.split(['.', '-', '+']).take(FIRST_RELEASE.len());
-    numbers.map_while(|number| number.parse::<u32>().ok()).ge(FIRST_RELEASE)
-}
-
 #[cfg(test)]
 mod tests {
     use quorate_protocol::definition::HashKind;
@@ -154,16 +118,6 @@ mod tests {
         for text in cut.chain(changed).chain([format!("{USUAL}.")]) {
             let why = parse(&text, [7; 32]).unwrap_err();
             assert!(why.contains("unknown form"), "{text}: {why}");
-        }
-    }
-
-    #[test]
-    fn releases_are_compared_by_their_numbers() {
-        for version in ["0.1.9", "0.1.10", "0.2.0-rc.1", "1.0.0", env!("CARGO_PKG_VERSION")] {
-            assert!(is_release_with_bcrypt(version), "{version}");
-        }
-        for version in ["0.1.8", "0.1.8-9", "0.1", "", "unknown"] {
-            assert!(!is_release_with_bcrypt(version), "{version}");
         }
     }
 }

@@ -145,9 +145,7 @@ pub(crate) async fn warn_of_differences(
     }
     let mut cluster = match export_metadata(context).await {
         // Such a client changes no user either.
-        Err(Error::Client(error))
-            if [Code::Unauthorised, Code::Unsupported].contains(&error.code()) =>
-        {
+        Err(Error::Client(error)) if error.code() == Code::Unauthorised => {
             return Ok(());
         }
         exported => exported?,
@@ -181,29 +179,8 @@ pub(crate) async fn warn_of_differences(
     Ok(())
 }
 
-/// Withholds the passwords if a member cannot verify them. Otherwise it warns if they will make the
-/// gateways require logins.
-async fn check_passwords(context: &ImportContext, users: &mut [ImportedUser]) -> Result<(), Error> {
-    let older = context.retry(|| passwords::older_members(&context.client)).await?;
-    if !older.is_empty() && users.iter().any(|user| user.is_replaced) {
-        return Err(Error::Options(format!(
-            "--replace-user needs all nodes up and at 0.1.9 or later; upgrade or start {}",
-            older.join(", ")
-        )));
-    }
-    if !older.is_empty() {
-        context.options.emit(Event::Warning(&format!(
-            "the users stay locked, because these nodes are down or older than 0.1.9, and may not \
-             be able to verify InfluxDB's passwords: {}. Upgrade or start them, and run the \
-             import again",
-            older.join(", ")
-        )));
-        for user in users {
-            user.hash = None;
-        }
-        return Ok(());
-    }
-
+/// Warns if the passwords will make the gateways require logins.
+async fn check_passwords(context: &ImportContext, users: &[ImportedUser]) -> Result<(), Error> {
     // At a first start, the container prints its own message about logins.
     let known = context.retry(|| async { Ok(context.client.admin().definitions().await?) }).await?;
     if !context.options.is_first_start && known.users().all(|user| user.is_locked()) {

@@ -17,7 +17,6 @@ use std::{collections::HashSet, ops::Range};
 use bytes::Bytes;
 use quorate_client::{Client, Level, admin::DeleteQuery};
 use quorate_protocol::{
-    code::Code,
     map::{Database, Measurement},
     select::Condition,
 };
@@ -57,15 +56,9 @@ pub(crate) async fn run(
     policy: Option<&str>,
 ) -> Result<(), Error> {
     let Some(deletion) = check(client, statement, context, policy).await? else { return Ok(()) };
-    // Delete from several measurements with one record. Nodes of earlier versions do not support
-    // that, and get one record for each measurement below.
+    // Delete from several measurements with one record.
     if let Some(names @ [_, _, ..]) = deletion.names.as_deref() {
-        match measurements::delete_together(client, &deletion, names, &statement.from).await {
-            Err(error) if error.code() == Code::Unsupported => {
-                measurements::check_one_by_one(&deletion.query, names.len())?;
-            }
-            done => return Ok(done?),
-        }
+        return Ok(measurements::delete_together(client, &deletion, names, &statement.from).await?);
     }
     for query in deletion.queries() {
         match query.measurement.as_ref().filter(|_| deletion.drops_measurements) {

@@ -20,7 +20,7 @@ use quorate_protocol::{
     message::{CheckPassword, ListDefinitions},
 };
 
-use super::{Admin, tokens::explain_old_node};
+use super::Admin;
 use crate::{config::deadline_in, error::Error};
 
 /// The longest password, in bytes.
@@ -83,13 +83,13 @@ impl Admin<'_> {
     /// Changes a user, a continuous query, a subscription, or the record of a certificate.
     ///
     /// # Errors
-    /// [`Code::Unsupported`] while a node runs an earlier version; as [`Self::change_metadata`].
+    /// As [`Self::change_metadata`].
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn define(self, edit: Edit) -> Result<(), Error> {
-        self.change_metadata(Change::Define { edit }).await.map(drop).map_err(explain_old_node)
+        self.change_metadata(Change::Define { edit }).await.map(drop)
     }
 
     /// Lists the users, continuous queries, subscriptions and certificates. The list has every
@@ -110,8 +110,7 @@ impl Admin<'_> {
     }
 
     /// Brings definitions up to date, for polling. The list is transferred only if it has changed.
-    /// `known` never goes back to an older state, except if the cluster was restored. Nodes of
-    /// earlier versions have no definitions.
+    /// `known` never goes back to an older state, except if the cluster was restored.
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, or [`Code::Unavailable`]
@@ -133,14 +132,7 @@ impl Admin<'_> {
         let index = known.index;
         let edition = known.edition;
         let request = |own: MetaIndex| ListDefinitions { meta_index: own.max(index), edition };
-        let (reply, payload) =
-            match self.core.ask_any(ListDefinitions::MINOR, request, timeout).await {
-                Err(error) if error.code() == Code::Unsupported && known.list.is_empty() => {
-                    known.index = self.core.topology.map().index;
-                    return Ok(());
-                }
-                answered => answered?,
-            };
+        let (reply, payload) = self.core.ask_any(request, timeout).await?;
 
         let malformed = |why: postcard::Error| Error::refused(Code::Malformed, why.to_string());
         let (runs, list) = postcard::take_from_bytes(&payload).map_err(malformed)?;
@@ -202,8 +194,7 @@ impl Admin<'_> {
         let request = |meta_index, _| CheckPassword { meta_index, name: name.to_owned() };
         let password = Bytes::from(password.to_owned());
         let deadline = deadline_in(timeout);
-        let (_, (checked, _)) =
-            self.core.ask_until(ListDefinitions::MINOR, request, password, deadline).await?;
+        let (_, (checked, _)) = self.core.ask_until(request, password, deadline).await?;
         Ok(checked.stamp)
     }
 }

@@ -129,8 +129,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] if the query tests a field or has no times. [`Code::DatabaseNotFound`],
-    /// [`Code::PolicyNotFound`], [`Code::Unauthorised`]; [`Code::Unsupported`] while a member runs
-    /// an earlier version. After a [retryable](Error::retryable) error the deletion may or may not
+    /// [`Code::PolicyNotFound`], [`Code::Unauthorised`]. After a [retryable](Error::retryable) error the deletion may or may not
     /// take effect, so repeat the call.
     ///
     /// # Cancel safety
@@ -225,7 +224,7 @@ impl Admin<'_> {
     /// it.
     ///
     /// # Errors
-    /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`], [`Code::Unsupported`]; the code of the
+    /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; the code of the
     /// last failure if no node has answered within
     /// [`meta_timeout`](crate::config::ClientConfig::meta_timeout).
     ///
@@ -236,8 +235,7 @@ impl Admin<'_> {
         let database = lookup::database(&*self.fresh_map().await?, database)?.id;
         let deadline = Instant::now() + self.core.config.meta_timeout;
         let request = |meta_index, _| ListDeletions { database, meta_index };
-        let (connection, (_, list)) =
-            self.core.ask_until(Delete::MINOR, request, Bytes::new(), deadline).await?;
+        let (connection, (_, list)) = self.core.ask_until(request, Bytes::new(), deadline).await?;
         self.decode(connection.node(), &list)
     }
 
@@ -256,16 +254,13 @@ impl Admin<'_> {
         known: Option<Arc<Deletions>>,
     ) -> Result<Arc<Deletions>, Error> {
         let database = of.id;
-        let minor = ListNewDeletions::MINOR;
-        let is_spoken =
-            self.core.pool.up().iter().all(|connection| connection.welcome().minor >= minor);
-        if let Some(known) = known.clone().filter(|_| is_spoken) {
+        if let Some(known) = known.clone() {
             self.fresh_map().await?;
             let after = known.newest();
             let deadline = Instant::now() + self.core.config.meta_timeout;
             let request = |meta_index, _| ListNewDeletions { database, meta_index, after };
             let (connection, (answer, list)) =
-                self.core.ask_until(minor, request, Bytes::new(), deadline).await?;
+                self.core.ask_until(request, Bytes::new(), deadline).await?;
             let set = extended(known, self.decode(connection.node(), &list)?)?;
             let forgotten = (set.len() as u64).checked_sub(answer.kept);
             if forgotten.is_some_and(|count| count <= answer.kept / FORGOTTEN_SHARE) {
@@ -294,8 +289,7 @@ impl Admin<'_> {
         let payload = payload.map_err(|why| Error::refused(Code::Internal, why.to_string()))?;
         let deadline = Instant::now() + self.core.config.meta_timeout;
         let request = |meta_index, deadline_ms| Delete { meta_index, deadline_ms };
-        let answer =
-            self.core.ask_one_at_a_time(wanted.minor(), request, payload.into(), deadline).await;
+        let answer = self.core.ask_one_at_a_time(request, payload.into(), deadline).await;
         let (connection, (deleted, _)) = answer.map_err(explain_deletion_error)?;
         let timeout = deadline.saturating_duration_since(Instant::now());
         self.core.versions.move_past(deleted.version, &connection, timeout).await;
@@ -318,14 +312,12 @@ fn extended(mut set: Arc<Deletions>, new: Vec<Deletion>) -> Result<Arc<Deletions
 
 /// Adds to the error of a failed deletion what it means for the deletion.
 fn explain_deletion_error(error: Error) -> Error {
-    let (outcome, advice) = match error.code() {
-        Code::Unsupported => {
-            ("all nodes must be upgraded before this deletion can run", Advice::UpgradeNodes)
-        }
-        _ if error.retryable() => ("the deletion may not have taken effect", Advice::TryAgain),
-        _ => return error,
-    };
+    if !error.retryable() {
+        return error;
+    }
+
     let (code, detail) = error.into_reason();
-    let detail = edit_facts(&detail, |facts| format!("{facts}; {outcome}"));
-    Error::refused(code, Advice::attach(&detail, [advice]))
+    let detail =
+        edit_facts(&detail, |facts| format!("{facts}; the deletion may not have taken effect"));
+    Error::refused(code, Advice::attach(&detail, [Advice::TryAgain]))
 }

@@ -33,20 +33,14 @@ impl Admin<'_> {
         timeout: Duration,
     ) -> Result<(Metadata, Vec<NotWhole>), Error> {
         let request = |meta_index| MetaExport { meta_index };
-        let (_, payload) = self.core.ask_any(MetaExport::MINOR, request, timeout).await?;
+        let (_, payload) = self.core.ask_any(request, timeout).await?;
         let malformed =
             |why| Error::refused(Code::Malformed, format!("the metadata cannot be read: {why}"));
-        let ((mut metadata, not_whole), later): ((Metadata, _), _) =
-            postcard::take_from_bytes(&payload).map_err(malformed)?;
-        // Nodes before minor version 4 do not send the following lists.
-        if !later.is_empty() {
-            let states;
-            ((metadata.schemas, metadata.definitions), states) =
-                postcard::take_from_bytes(later).map_err(malformed)?;
-            if !states.is_empty() {
-                metadata.query_states = postcard::from_bytes(states).map_err(malformed)?;
-            }
-        }
+        let (mut metadata, not_whole, schemas, definitions, query_states): (Metadata, _, _, _, _) =
+            postcard::from_bytes(&payload).map_err(malformed)?;
+        metadata.schemas = schemas;
+        metadata.definitions = definitions;
+        metadata.query_states = query_states;
         Ok((metadata, not_whole))
     }
 }

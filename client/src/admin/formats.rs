@@ -8,11 +8,9 @@ use std::time::Duration;
 
 use quorate_protocol::{
     boxed,
-    code::Code,
     id::{NodeId, ShardId},
     message::{CheckFormat, Conversion, ConvertShard},
 };
-use tokio::time::Instant;
 
 use super::Admin;
 use crate::error::Error;
@@ -32,14 +30,8 @@ impl Admin<'_> {
         let request = CheckFormat { format };
         let timeout = self.core.config.meta_timeout;
         match node {
-            // Every version accepts format 1, and the earliest versions do not support this
-            // request.
-            _ if format <= 1 => Ok(()),
-            Some(node) => {
-                self.check_knows_formats(node).await?;
-                self.request(node, &request, timeout).await.map(drop)
-            }
-            None => self.core.ask_any(CheckFormat::MINOR, |_| request, timeout).await.map(drop),
+            Some(node) => self.request(node, &request, timeout).await.map(drop),
+            None => self.core.ask_any(|_| request, timeout).await.map(drop),
         }
     }
 
@@ -60,19 +52,7 @@ impl Admin<'_> {
         node: NodeId,
         timeout: Duration,
     ) -> Result<Conversion, Error> {
-        self.check_knows_formats(node).await?;
         let request = ConvertShard { shard, meta_index: self.core.topology.map().index };
         self.exchange(node, &request, timeout).await.map(|(converted, _)| converted.outcome)
-    }
-
-    async fn check_knows_formats(self, node: NodeId) -> Result<(), Error> {
-        let deadline = Instant::now() + self.core.config.connect_timeout;
-        let connection = self.core.dialled_connection(node, deadline).await?;
-        if connection.welcome().minor < CheckFormat::MINOR {
-            let node = self.core.name_of(node);
-            let detail = format!("node {node} knows only format 1 of shards, and needs an upgrade");
-            return Err(Error::refused(Code::Unsupported, detail));
-        }
-        Ok(())
     }
 }

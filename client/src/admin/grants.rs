@@ -23,7 +23,7 @@ impl Admin<'_> {
     #[boxed]
     pub async fn grants(self, timeout: Duration) -> Result<Vec<ClientGrants>, Error> {
         let request = |meta_index| Grants { meta_index };
-        let (_, list) = self.core.ask_any(0, request, timeout).await?;
+        let (_, list) = self.core.ask_any(request, timeout).await?;
         postcard::from_bytes(&list).map_err(|why| Error::refused(Code::Malformed, why.to_string()))
     }
 }

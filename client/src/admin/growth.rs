@@ -11,41 +11,20 @@ use std::{collections::BTreeMap, time::Duration};
 use quorate_protocol::{
     boxed,
     change::{Change, MAX_NEW_GROUPS},
-    code::Code,
-    growth::{History, MINOR},
+    growth::History,
     id::PolicyId,
     map::Policy,
 };
 
 use super::{Admin, definitions::Definitions};
-use crate::error::Error;
 
 /// The timeout for asking the nodes which policies let their shard groups grow to longer time
 /// ranges.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Admin<'_> {
-    /// Proposes [`Change::LetGroupsGrow`], and returns whether the cluster has accepted it. It is
-    /// not accepted while a member runs an earlier version.
-    ///
-    /// # Errors
-    /// As [`Self::change_metadata`].
-    #[doc(hidden)]
-    #[boxed]
-    pub async fn let_groups_grow(self, policy: PolicyId) -> Result<bool, Error> {
-        if self.core.pool.up().iter().any(|connection| connection.welcome().minor < MINOR) {
-            return Ok(false);
-        }
-        match self.change_metadata(Change::LetGroupsGrow { policy }).await {
-            // A node of an earlier version cannot decode the command.
-            Err(error) if matches!(error.code(), Code::Unsupported | Code::Malformed) => Ok(false),
-            taken => taken.map(|_| true),
-        }
-    }
-
     /// Returns the policies that have ever let their shard groups grow to longer time ranges, each
-    /// with whether it still does. The result is empty if no node answers in time, or if the node
-    /// is of an earlier version.
+    /// with whether it still does. The result is empty if no node answers in time.
     #[doc(hidden)]
     #[boxed]
     pub async fn growth(self) -> BTreeMap<PolicyId, bool> {

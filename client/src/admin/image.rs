@@ -12,7 +12,7 @@ use quorate_protocol::{
     code::Code,
     frame::MAX_PAYLOAD,
     id::{NodeId, ShardId},
-    message::{DescribeImage, Image, Ingest},
+    message::{Image, Ingest},
 };
 use quorate_transport::{
     connection::Connection,
@@ -176,20 +176,13 @@ impl Admin<'_> {
         Ok(())
     }
 
-    /// Returns the connection to a node, after checking that the node supports the requests for
-    /// backups and restores.
+    /// Returns the connection to a node, which is dialled if necessary.
     pub(super) async fn connection_for_backups(
         self,
         node: NodeId,
     ) -> Result<Arc<Connection>, Error> {
         let deadline = Instant::now() + self.core.config.connect_timeout;
-        let connection = self.core.dialled_connection(node, deadline).await?;
-        if connection.welcome().minor < DescribeImage::MINOR {
-            let node = self.core.name_of(node);
-            let detail = format!("node {node} runs an earlier version, and needs an upgrade");
-            return Err(Error::refused(Code::Unsupported, detail));
-        }
-        Ok(connection)
+        self.core.dialled_connection(node, deadline).await
     }
 }
 

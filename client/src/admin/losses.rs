@@ -19,7 +19,7 @@ use super::Admin;
 use crate::config::deadline_in;
 
 /// A `ReportLoss` request with an extra flag, which says that the gateway refused a write instead
-/// of losing it. Nodes up to version 0.1.5 ignore the flag.
+/// of losing it.
 #[derive(Serialize, Deserialize)]
 struct FlaggedLossReport {
     report: ReportLoss,
@@ -42,8 +42,7 @@ impl Admin<'_> {
     #[boxed]
     pub async fn report_loss(self, report: &ReportLoss, is_refusal: bool, timeout: Duration) {
         let report = &FlaggedLossReport { report: report.clone(), is_refusal };
-        let mut nodes = self.core.pool.up();
-        nodes.retain(|node| node.welcome().minor >= ReportLoss::MINOR);
+        let nodes = self.core.pool.up();
         let deadline = deadline_in(timeout);
         join_all(nodes.iter().map(|node| node.request(report, Bytes::new(), deadline))).await;
     }

@@ -65,8 +65,7 @@ impl Admin<'_> {
     /// Lists the moves that are under way or still to come, and what they wait for.
     ///
     /// # Errors
-    /// [`Code::Unsupported`] if all nodes run an earlier version, and the code of the last
-    /// failure if no node has answered within `timeout`.
+    /// The code of the last failure if no node has answered within `timeout`.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
@@ -74,7 +73,7 @@ impl Admin<'_> {
     pub async fn moves(self, timeout: Duration) -> Result<MovePlan, Error> {
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let request = |meta_index| ListMoves { meta_index, deadline_ms };
-        let (_, plan) = self.core.ask_any(MakeWish::MINOR, request, timeout).await?;
+        let (_, plan) = self.core.ask_any(request, timeout).await?;
         postcard::from_bytes(&plan).map_err(|why| {
             Error::refused(Code::Malformed, format!("cannot decode the list of shard moves: {why}"))
         })
@@ -85,7 +84,7 @@ impl Admin<'_> {
         self.core.reached(deadline).await?;
         let request = |meta_index, deadline_ms| MakeWish { meta_index, deadline_ms, wish, dry_run };
         let (connection, (made, plan)) =
-            self.core.ask_one_at_a_time(MakeWish::MINOR, request, Bytes::new(), deadline).await?;
+            self.core.ask_one_at_a_time(request, Bytes::new(), deadline).await?;
         // The wish has taken effect even if the new map does not arrive in time.
         self.core.topology.reach(made.index, deadline).await;
         self.decode(connection.node(), &plan)

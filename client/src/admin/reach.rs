@@ -11,12 +11,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_protocol::{
     boxed,
-    code::Code,
     id::NodeId,
-    message::{DialBack, Probe, Relay, Unreached},
+    message::{DialBack, Probe, Unreached},
 };
 use quorate_transport::{
-    connection::{Connection, RequestError},
+    connection::Connection,
     pool::{PeerHandle, probe},
 };
 
@@ -97,7 +96,6 @@ impl Admin<'_> {
         let mut ways: Vec<Arc<Connection>> = self.core.ranked();
         // Ask the node directly if this client reaches it, and otherwise through the other nodes.
         ways.retain(|connection| (connection.node() == node) == failing.is_empty());
-        ways.retain(|connection| connection.welcome().minor >= Relay::MINOR);
 
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let request = Probe { from: node, forwarded: false, deadline_ms, to: all.to_vec() };
@@ -116,7 +114,7 @@ impl Admin<'_> {
                     }));
                     break;
                 }
-                Err(RequestError::Failure(failure)) if failure.code == Code::Unsupported => break,
+
                 Err(error) if failing.is_empty() => failing.push(own(Some(error.to_string()))),
                 Err(_) => {}
             }

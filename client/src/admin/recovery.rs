@@ -9,7 +9,6 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_protocol::{
     boxed,
-    code::Code,
     id::NodeId,
     message::{Recover, RecoverStep, Recovery, Standing},
 };
@@ -18,8 +17,6 @@ use quorate_transport::connection::Connection;
 use super::{Admin, node_error};
 use crate::{config::deadline_in, error::Error};
 
-/// The first minor version of the protocol that supports recovery.
-const RECOVERY_MINOR: u16 = 1;
 /// The client asks one node to query all members within a timeout. It waits this much longer for
 /// that node's answer.
 const ANSWER_GRACE: Duration = Duration::from_secs(2);
@@ -80,10 +77,7 @@ async fn ask(
     timeout: Duration,
 ) -> Result<(Recovery, Vec<Standing>), Error> {
     let node = admin.core.name_of(connection.node());
-    if connection.welcome().minor < RECOVERY_MINOR {
-        let detail = format!("node {node} runs an earlier version, and needs an upgrade first");
-        return Err(Error::refused(Code::Unsupported, detail));
-    }
+
     let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     let request = Recover { deadline_ms, step };
     let deadline = deadline_in(timeout) + ANSWER_GRACE;

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::{
-    code::Code,
     id::{NodeId, ShardId, Version},
     message::{Repair, RepairMode, Repaired},
 };
@@ -96,7 +95,7 @@ impl Admin<'_> {
     /// the node continues.
     ///
     /// # Errors
-    /// As [`Self::shard_digest`], and [`Code::Unsupported`] from nodes of the first release. Owners
+    /// As [`Self::shard_digest`]. Owners
     /// that are down are not an error; the report names them.
     ///
     /// # Cancel safety
@@ -116,11 +115,6 @@ impl Admin<'_> {
 
         let deadline = Instant::now() + SILENCE_TIMEOUT;
         let connection = core.dialled_connection(node, deadline).await?;
-        if connection.welcome().minor < Repair::MINOR {
-            let detail =
-                format!("node {name} runs a version that cannot repair, and needs an upgrade");
-            return Err(Error::refused(Code::Unsupported, detail));
-        }
 
         let RepairRange { from, to, up_to, mode, with } = range;
         let meta_index = core.topology.map().index;

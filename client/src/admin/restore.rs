@@ -23,7 +23,7 @@ use quorate_protocol::{
     grant::{ClientGrants, DatabaseGrant},
     id::{DatabaseId, FieldId, NodeId, PolicyId, ShardId},
     map::{ClusterMap, Database, Field, Policy, Schema, Shard, ShardPlace},
-    message::{ListDefinitions, MovePlan, PlannedMove},
+    message::{MovePlan, PlannedMove},
     restore::{Metadata, RestoreStep, RestoredGroup, Unfinished, is_loaded},
     schema::{MAX_FIELDS, MAX_FIELDS_AT_FIRST},
     shell,
@@ -153,19 +153,6 @@ impl Admin<'_> {
         name: &str,
         origin: u64,
     ) -> Result<DatabaseId, Error> {
-        // Check the nodes' versions first. An older node would accept a newer kind of deletion
-        // without knowing which measurements it covers.
-        let minors = recorded_in(metadata, source).map(Deletion::minor);
-        let has_schemas = metadata.schemas.iter().any(|schema| schema.database == source.id);
-        let minor = minors.chain(has_schemas.then_some(ListDefinitions::MINOR)).max().unwrap_or(0);
-        if let Some(earlier) =
-            self.core.pool.up().iter().find(|connection| connection.welcome().minor < minor)
-        {
-            let node = self.core.name_of(earlier.node());
-            let detail = format!("node {node} runs an earlier version than the backup needs");
-            return Err(Error::refused(Code::Unsupported, detail));
-        }
-
         let default = source.policy(source.default_policy);
         let step = RestoreStep::Begin {
             name: name.to_owned(),
@@ -230,9 +217,8 @@ impl Admin<'_> {
                 .any(|definition| definition.growth_of(old) == Some(true));
             let Some(policy) = same_policy(source, new, old.id).filter(|_| grows) else { continue };
             // The source policy let its shard groups grow to longer time ranges, so turn that on
-            // again. A cluster with older nodes declines. It still accepts the restored groups, but
-            // creates new groups with the ordinary length.
-            self.let_groups_grow(policy).await?;
+            // again.
+            self.change_metadata(Change::LetGroupsGrow { policy }).await?;
         }
 
         let groups = assign_shards(source, new, owners);
@@ -409,12 +395,7 @@ impl Admin<'_> {
             Some((query.database, query.name, state.clone()))
         });
         for states in split(states.collect()) {
-            match self.change_metadata(Change::RestoreQueryStates { states }).await {
-                // A cluster with nodes of an earlier version cannot store the saved state of
-                // continuous queries. The restored queries then start without it.
-                Err(error) if error.code() == Code::Unsupported => break,
-                restored => drop(restored?),
-            }
+            self.change_metadata(Change::RestoreQueryStates { states }).await?;
         }
 
         Ok(())
@@ -502,30 +483,15 @@ impl Admin<'_> {
     /// has never had a database. This call makes a new cluster keep that status even if it begins a
     /// restore and abandons it, so that a later restore can still bring the tokens back.
     ///
-    /// Returns whether the cluster has accepted [`Change::StayNew`]. The command is not sent if a
-    /// member runs an earlier version, because restores work there without it.
+    /// Returns whether the cluster has accepted [`Change::StayNew`].
     ///
     /// # Errors
     /// As [`Self::change_metadata`].
     #[doc(hidden)]
     #[boxed]
     pub async fn stay_new(self) -> Result<bool, Error> {
-        if self
-            .core
-            .pool
-            .up()
-            .iter()
-            .any(|connection| connection.welcome().minor < Change::StayNew.minor())
-        {
-            return Ok(false);
-        }
         match self.change_metadata(Change::StayNew).await {
-            // A leader of an earlier version cannot decode the command.
-            Err(error)
-                if matches!(error.code(), Code::Invalid | Code::Unsupported | Code::Malformed) =>
-            {
-                Ok(false)
-            }
+            Err(error) if error.code() == Code::Invalid => Ok(false),
             taken => taken.map(|_| true),
         }
     }

@@ -101,18 +101,14 @@ impl Admin<'_> {
     /// those values, or `None` if the node has none.
     ///
     /// # Errors
-    /// The node does not answer, or a member runs an earlier release. The call needs the role
-    /// `admin`.
+    /// The node does not answer. The call needs the role `admin`.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn accept_versions(self, node: NodeId) -> Result<Option<Version>, Error> {
         let timeout = self.core.config.meta_timeout;
-        let connection = self.core.dialled_connection(node, deadline_in(timeout)).await?;
-        if connection.welcome().minor < AcceptVersions::MINOR {
-            return Err(self.core.too_old(&connection));
-        }
+        self.core.dialled_connection(node, deadline_in(timeout)).await?;
         Ok(self.request(node, &AcceptVersions {}, timeout).await?.version)
     }
 
@@ -146,13 +142,7 @@ impl Admin<'_> {
 
     async fn confirm_on(self, node: NodeId, up_to_ns: u64) -> Result<TimeConfirmed, Error> {
         let timeout = self.core.config.meta_timeout;
-        let connection = self.core.dialled_connection(node, deadline_in(timeout)).await?;
-        if connection.welcome().minor >= ConfirmTime::MINOR {
-            return self.request(node, &ConfirmTime { up_to_ns }, timeout).await;
-        }
-        // An older node does not distrust jumps of the clocks. It expires data by the median of the
-        // members' clocks.
-        let median_ns = self.request(node, &ReadClock {}, timeout).await?.median_ns;
-        Ok(TimeConfirmed { median_ns, trusted_ns: median_ns })
+        self.core.dialled_connection(node, deadline_in(timeout)).await?;
+        self.request(node, &ConfirmTime { up_to_ns }, timeout).await
     }
 }

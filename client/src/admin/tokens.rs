@@ -14,7 +14,7 @@ use quorate_protocol::{
     grant::Access,
     id::MetaIndex,
     message::Tokens,
-    token::{LOCK, Token, TokenHash, create_lock},
+    token::{LOCK, Token, TokenHash},
 };
 
 use quorate_transport::env::Env;
@@ -112,7 +112,7 @@ impl Admin<'_> {
     /// [`Code::AlreadyExists`] if a token has this name. If an earlier call got no answer, that
     /// call may have created the token; its secret is lost, so revoke it. Also
     /// [`Code::DatabaseNotFound`], [`Code::Invalid`] and [`Code::Unauthorised`];
-    /// [`Code::Unsupported`] while a node runs an earlier version; and the errors of
+    /// and the errors of
     /// [`Self::change_metadata`].
     ///
     /// # Cancel safety
@@ -129,7 +129,7 @@ impl Admin<'_> {
         let name = name.to_owned();
         let hash = token_hash(secret.reveal());
         let create = Change::CreateToken { name, hash, admin, all, databases };
-        self.change_metadata(create).await.map_err(explain_old_node)?;
+        self.change_metadata(create).await?;
         Ok(secret)
     }
 
@@ -139,7 +139,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::Invalid`] if there is no token of this name, or if `rights.admin` is set: only a new
     /// token can be an admin. [`Code::DatabaseNotFound`], [`Code::Unauthorised`];
-    /// [`Code::Unsupported`] while a node runs an earlier version; as [`Self::change_metadata`].
+    /// as [`Self::change_metadata`].
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.
@@ -150,7 +150,7 @@ impl Admin<'_> {
             return Err(Error::refused(Code::Invalid, "only a new token can have the role admin"));
         }
         let grant = Change::GrantToken { name: name.to_owned(), all, databases };
-        self.change_metadata(grant).await.map(drop).map_err(explain_old_node)
+        self.change_metadata(grant).await.map(drop)
     }
 
     /// Revokes a token. Gateways refuse its secret within a second, unless they reach no node. They
@@ -165,15 +165,8 @@ impl Admin<'_> {
     /// If the call is cancelled, the change may still take effect, as after a timeout.
     #[boxed]
     pub async fn revoke_token(self, name: &str) -> Result<(), Error> {
-        // Gateways must keep requiring a token after the last one is revoked. So first create the
-        // "lock", a placeholder token without a secret. Current nodes create it themselves, but
-        // nodes of earlier releases do not.
-        let tokens = self.tokens(self.core.config.meta_timeout).await?;
-        if matches!(&tokens[..], [last] if last.name == name) {
-            self.change_metadata(create_lock()).await?;
-        }
         let revoke = Change::RevokeToken { name: name.to_owned() };
-        self.change_metadata(revoke).await.map(drop).map_err(explain_old_node)
+        self.change_metadata(revoke).await.map(drop)
     }
 
     /// Lets gateways serve the programs on their own machine without a token again, as they did
@@ -205,7 +198,7 @@ impl Admin<'_> {
             // The placeholder token that keeps the gateways closed does not exist, so they are
             // already open.
             Err(error) if error.code() == Code::Invalid => Ok(()),
-            done => done.map(drop).map_err(explain_old_node),
+            done => done.map(drop),
         }
     }
 
@@ -216,7 +209,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, [`Code::Unavailable`] if
-    /// none is up within `timeout`, [`Code::Unsupported`] if all run an earlier version.
+    /// none is up within `timeout`.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
@@ -243,9 +236,9 @@ impl Admin<'_> {
         timeout: Duration,
     ) -> Result<TokenNews, Error> {
         let request = |meta_index| Tokens { meta_index, edition };
-        let (reply, list) = self.core.ask_any(Tokens::MINOR, request, timeout).await?;
+        let (reply, list) = self.core.ask_any(request, timeout).await?;
         // Filter out the placeholder token that keeps the gateways closed when no real token is
-        // left. Nodes of earlier releases include it in the list.
+        // left.
         let read = || {
             let tokens = postcard::from_bytes::<Vec<Token>>(&list);
             tokens.map(|tokens| tokens.into_iter().filter(|token| !token.is_lock()).collect())
@@ -253,17 +246,6 @@ impl Admin<'_> {
         let tokens = (reply.edition != edition).then(read).transpose();
         let tokens = tokens.map_err(|why| Error::refused(Code::Malformed, why.to_string()))?;
         Ok(TokenNews { index: reply.index, any: reply.any, edition: reply.edition, tokens })
-    }
-}
-
-/// Explains a `Malformed` refusal: a node of an earlier version cannot decode the change.
-pub(super) fn explain_old_node(error: Error) -> Error {
-    match error.code() {
-        Code::Malformed => {
-            let detail = "a node runs an earlier version, which does not know this command";
-            Error::refused(Code::Unsupported, detail)
-        }
-        _ => error,
     }
 }
 

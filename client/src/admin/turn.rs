@@ -52,7 +52,7 @@ impl Admin<'_> {
             };
             (KeepTurn { runner }, payload.unwrap_or_default().into())
         };
-        self.ask_all(request, KeepTurn::MINOR, timeout).map(|(node, kept, _)| (node, kept))
+        self.ask_all(request, timeout).map(|(node, kept, _)| (node, kept))
     }
 
     /// Reads each node's `Handover`, which says how far the previous gateway had forwarded writes
@@ -63,8 +63,7 @@ impl Admin<'_> {
         self,
         timeout: Duration,
     ) -> impl Stream<Item = (NodeId, Sequence, Handover)> + Unpin + use<> {
-        let answers =
-            self.ask_all(|_| (ReadHandover {}, Bytes::new()), ReadHandover::MINOR, timeout);
+        let answers = self.ask_all(|_| (ReadHandover {}, Bytes::new()), timeout);
         answers.map(|(node, read, payload)| {
             (node, read.sequence, postcard::from_bytes(&payload).unwrap_or_default())
         })
@@ -77,11 +76,7 @@ impl Admin<'_> {
         timeout: Duration,
     ) -> impl Stream<Item = (Runs, Checkpoint)> + Unpin + use<> {
         let meta_index = self.core.topology.map().index;
-        let answers = self.ask_all(
-            |_| (ReadCheckpoint { meta_index }, Bytes::new()),
-            KeepTurn::MINOR,
-            timeout,
-        );
+        let answers = self.ask_all(|_| (ReadCheckpoint { meta_index }, Bytes::new()), timeout);
         answers
             .filter_map(|(_, _, payload)| std::future::ready(postcard::from_bytes(&payload).ok()))
     }
@@ -99,7 +94,7 @@ impl Admin<'_> {
                 cursors.iter().find(|cursor| cursor.node == node).map(|cursor| cursor.position);
             (ListArrivedTimes { after }, Bytes::new())
         };
-        self.ask_all(request, KeepTurn::MINOR, timeout).filter_map(|(node, list, payload)| {
+        self.ask_all(request, timeout).filter_map(|(node, list, payload)| {
             std::future::ready(postcard::from_bytes(&payload).ok().map(|times| (node, list, times)))
         })
     }
@@ -107,7 +102,7 @@ impl Admin<'_> {
     fn ask_all<R>(
         self,
         request: impl Fn(NodeId) -> (R, Bytes),
-        minor: u16,
+
         timeout: Duration,
     ) -> futures_util::stream::BoxStream<'static, (NodeId, R::Reply, Bytes)>
     where
@@ -115,14 +110,13 @@ impl Admin<'_> {
     {
         let deadline = deadline_in(timeout);
         let nodes = self.core.pool.up().into_iter();
-        let calls =
-            nodes.filter(|connection| connection.welcome().minor >= minor).map(|connection| {
-                let (request, payload) = request(connection.node());
-                async move {
-                    let answer = connection.exchange(&request, payload, deadline, MAX_ANSWER).await;
-                    answer.ok().map(|(reply, payload)| (connection.node(), reply, payload))
-                }
-            });
+        let calls = nodes.map(|connection| {
+            let (request, payload) = request(connection.node());
+            async move {
+                let answer = connection.exchange(&request, payload, deadline, MAX_ANSWER).await;
+                answer.ok().map(|(reply, payload)| (connection.node(), reply, payload))
+            }
+        });
         calls.collect::<FuturesUnordered<_>>().filter_map(std::future::ready).boxed()
     }
 }

@@ -66,7 +66,7 @@ pub struct DatabaseUsage {
     pub unmeasured: Vec<(ShardId, String)>,
     /// The bytes of the files of all copies, without journals.
     pub disk_bytes: u64,
-    /// The names of the owners that are down or run an earlier release. Some or all of their files
+    /// The names of the owners that are down. Some or all of their files
     /// are missing from `disk_bytes`.
     pub uncounted_nodes: Vec<String>,
 }
@@ -216,21 +216,13 @@ impl Admin<'_> {
     async fn measure(self, node: NodeId, request: &Measure) -> Result<Measures, Error> {
         self.core.dialled_connection(node, Instant::now() + LIVENESS_TIMEOUT).await?;
         let name = self.core.name_of(node);
-        if self.is_of_earlier_release(node) {
-            let detail = format!("node {name} runs an earlier release, and needs an upgrade");
-            return Err(Error::refused(Code::Unsupported, detail));
-        }
+
         let (Measured {}, payload) = self.exchange(node, request, MEASURE_TIMEOUT).await?;
         let mut measures: Measures = self.decode(node, &payload)?;
         for (_, why) in &mut measures.failed {
             *why = format!("node {name}: {why}");
         }
         Ok(measures)
-    }
-
-    fn is_of_earlier_release(self, node: NodeId) -> bool {
-        let connection = self.core.pool.peer(node).and_then(|peer| peer.connection());
-        connection.is_some_and(|connection| connection.welcome().minor < Measure::MINOR)
     }
 
     /// The bytes of all copies of the shards, and the names of the owners that have not reported
@@ -243,8 +235,7 @@ impl Admin<'_> {
         let copies =
             members.flat_map(|member| &member.shards).filter(|copy| ids.contains(&copy.shard));
         let bytes = copies.fold(0, |sum: u64, copy| sum.saturating_add(copy.bytes));
-        owners
-            .retain(|node| report.status_of(*node).is_none() || self.is_of_earlier_release(*node));
+        owners.retain(|node| report.status_of(*node).is_none());
         (bytes, owners.into_iter().map(|node| self.core.name_of(node)).collect())
     }
 }

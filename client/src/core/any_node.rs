@@ -38,16 +38,14 @@ struct NodeRequestFailure {
 }
 
 impl ClientCore {
-    /// Sends the request that `request` builds from the client's map index. Any node may answer,
-    /// unless its minor protocol version is below `minor`.
+    /// Sends the request that `request` builds from the client's map index. Any node may answer.
     ///
     /// # Errors
     /// [`Error::Unreachable`] if no node was ever reached. [`Error::Refused`] with the code of the
-    /// last node that has failed, [`Code::Unsupported`] if all are too old, [`Code::Unavailable`]
-    /// if none is up within `timeout`.
+    /// last node that has failed, or with [`Code::Unavailable`] if none is up within `timeout`.
     pub(crate) async fn ask_any<R: Request<Reply: Send> + Send + Sync>(
         &self,
-        minor: u16,
+
         request: impl Fn(MetaIndex) -> R + Sync,
         timeout: Duration,
     ) -> Result<(R::Reply, Bytes), Error> {
@@ -61,14 +59,13 @@ impl ClientCore {
         self.reached_idly(deadline).await?;
         self.any_up(deadline).await;
 
-        let old = self.pool.up().into_iter().find(|connection| connection.welcome().minor < minor);
-        let mut last = old.map(|connection| self.too_old(&connection));
+        let mut last = None;
         let attempt = |connection: Arc<Connection>| {
             let request = request(self.topology.map().index);
             async move { self.exchange(&connection, &request, Bytes::new(), deadline).await }
         };
 
-        let options = HedgeOptions { minor, is_large: true, ..HedgeOptions::until(deadline) };
+        let options = HedgeOptions { is_large: true, ..HedgeOptions::until(deadline) };
         let answer = self.first_answer(options, attempt, |error| {
             last = Some(match error {
                 RequestError::Failure(failure) => Error::refused(failure.code, failure.detail),
@@ -86,19 +83,17 @@ impl ClientCore {
     /// milliseconds.
     ///
     /// # Errors
-    /// [`Error::Refused`] with the code of the last failure. The call fails with
-    /// [`Code::Unsupported`] as soon as it meets a node that is too old, because these requests
-    /// need support from all members.
+    /// [`Error::Refused`] with the code of the last failure.
     pub(crate) async fn ask_until<R: Request<Reply: Send> + Send + Sync>(
         &self,
-        minor: u16,
+
         request: impl Fn(MetaIndex, u32) -> R + Sync,
         payload: Bytes,
         deadline: Instant,
     ) -> Result<ReplyOnConnection<R>, Error> {
         self.pool.wake();
         let mut last = None;
-        let attempt = |connection| self.attempt(connection, minor, &request, &payload, deadline);
+        let attempt = |connection| self.attempt(connection, &request, &payload, deadline);
         let options = HedgeOptions {
             retries_failed_nodes: true,
             is_heavy: R::OP == CheckPassword::OP,
@@ -117,7 +112,7 @@ impl ClientCore {
     /// tried only after that node has failed.
     pub(crate) async fn ask_one_at_a_time<R: Request>(
         &self,
-        minor: u16,
+
         request: impl Fn(MetaIndex, u32) -> R,
         payload: Bytes,
         deadline: Instant,
@@ -129,7 +124,7 @@ impl ClientCore {
             if let Some(connection) = self.well_node(&mut tried, deadline).await {
                 let node = connection.node();
                 tried.push(node);
-                match self.attempt(connection, minor, &request, &payload, deadline).await {
+                match self.attempt(connection, &request, &payload, deadline).await {
                     Ok(answered) => return Ok(answered),
                     Err(NodeRequestFailure { error, is_silent: true }) => {
                         let (code, why) = error.into_reason();
@@ -197,15 +192,11 @@ impl ClientCore {
     async fn attempt<R: Request>(
         &self,
         connection: Arc<Connection>,
-        minor: u16,
+
         request: &impl Fn(MetaIndex, u32) -> R,
         payload: &Bytes,
         deadline: Instant,
     ) -> Result<ReplyOnConnection<R>, NodeRequestFailure> {
-        if connection.welcome().minor < minor {
-            return Err(NodeRequestFailure { error: self.too_old(&connection), is_silent: false });
-        }
-
         let left = deadline.saturating_duration_since(Instant::now()).as_millis();
         let request = request(self.topology.map().index, u32::try_from(left).unwrap_or(u32::MAX));
         let error = match self.exchange(&connection, &request, payload.clone(), deadline).await {
@@ -248,13 +239,5 @@ impl ClientCore {
             Some(why) => Error::refused(Code::NoLeader, why),
             None => last.unwrap_or(Error::refused(Code::NoLeader, "no node answered in time")),
         }
-    }
-
-    pub(crate) fn too_old(&self, connection: &Connection) -> Error {
-        let node = self.name_of(connection.node());
-        Error::refused(
-            Code::Unsupported,
-            format!("node {node} runs an earlier version, and needs an upgrade"),
-        )
     }
 }

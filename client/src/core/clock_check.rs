@@ -17,7 +17,6 @@ use std::{
 
 use futures_util::FutureExt;
 use quorate_memory::MutexExt;
-use quorate_protocol::message::ReadTimes;
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, timeout_at};
 
@@ -82,11 +81,12 @@ impl ClientCore {
     /// Reads the cluster's time and its floor (the high-water mark of versions). Returns whether a
     /// node has answered.
     pub(crate) async fn read_clock(&self) -> bool {
-        let newest = self.pool.up().iter().map(|connection| connection.welcome().minor).max();
-        let Some(newest) = newest else { return false };
+        if self.pool.up().is_empty() {
+            return false;
+        }
+
         let deadline = Instant::now() + READ_TIME_TIMEOUT;
-        let options =
-            HedgeOptions { minor: newest.min(ReadTimes::MINOR), ..HedgeOptions::until(deadline) };
+        let options = HedgeOptions::until(deadline);
         let attempt = |connection: Arc<Connection>| async move {
             self.versions.read(&connection, deadline).await.map(drop).ok_or(())
         };

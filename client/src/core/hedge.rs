@@ -29,8 +29,6 @@ const ARRIVING_BYTES: u64 = 1_000;
 pub(crate) struct HedgeOptions<'a> {
     /// The deadline of the call. Each attempt must enforce it itself.
     pub(crate) deadline: Instant,
-    /// Nodes of an earlier minor version are not asked.
-    pub(crate) minor: u16,
     /// Nodes that must not be asked.
     pub(crate) excluded_nodes: &'a [NodeId],
     /// Whether nodes that have failed are asked again until the deadline.
@@ -47,7 +45,7 @@ impl HedgeOptions<'_> {
     pub(crate) const fn until(deadline: Instant) -> Self {
         Self {
             deadline,
-            minor: 0,
+
             excluded_nodes: &[],
             retries_failed_nodes: false,
             is_large: false,
@@ -181,10 +179,7 @@ impl ClientCore {
         tried: &[NodeId],
     ) -> Option<Arc<Connection>> {
         let mut able = self.ranked();
-        able.retain(|connection| {
-            connection.welcome().minor >= options.minor
-                && !options.excluded_nodes.contains(&connection.node())
-        });
+        able.retain(|connection| !options.excluded_nodes.contains(&connection.node()));
         able.retain(|connection| open.iter().all(|(asked, _)| asked.node() != connection.node()));
         able.retain(|connection| {
             options.retries_failed_nodes || !tried.contains(&connection.node())

@@ -17,7 +17,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     id::{MetaIndex, NodeId},
-    message::{DiskVitals, Ping, ReadDiskVitals, ReadVitals, Vitals},
+    message::{DiskVitals, ReadDiskVitals, ReadVitals},
 };
 use quorate_transport::{connection::Connection, pool::PeerHandle, usage::NodeTraffic};
 use tokio::{
@@ -331,19 +331,13 @@ pub(super) fn next_check(begun: Instant) -> Instant {
     Instant::now() + begun.elapsed().clamp(MIN_PATIENCE, MIN_PATIENCE * 5)
 }
 
-/// Asks a node for its vitals, which are its disk latencies and its map index. A node of an earlier
-/// version can only show that it answers.
+/// Asks a node for its vitals, which are its disk latencies and its map index. A node of protocol 1.9
+/// reports fewer latencies.
 pub(super) async fn read_vitals(connection: &Connection, deadline: Instant) -> Option<DiskVitals> {
-    let minor = connection.welcome().minor;
-    if minor >= ReadDiskVitals::MINOR {
+    if connection.welcome().minor >= ReadDiskVitals::MINOR {
         return Some(connection.request(&ReadDiskVitals {}, Bytes::new(), deadline).await.ok()?.0);
     }
 
-    let vitals = if minor >= ReadVitals::MINOR {
-        connection.request(&ReadVitals {}, Bytes::new(), deadline).await.ok()?.0
-    } else {
-        connection.request(&Ping {}, Bytes::new(), deadline).await.ok()?;
-        Vitals { meta_index: MetaIndex(u64::MAX), ..Vitals::default() }
-    };
+    let (vitals, _) = connection.request(&ReadVitals {}, Bytes::new(), deadline).await.ok()?;
     Some(DiskVitals { vitals, ..DiskVitals::default() })
 }

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_memory::MutexExt;
-use quorate_protocol::message::{ReadClock, ReadTimes};
+use quorate_protocol::message::ReadTimes;
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, timeout_at};
 
@@ -57,32 +57,19 @@ impl ClientCore {
         if last.is_some_and(|(_, asked)| now.saturating_sub(asked) < READING_LIFETIME_NS) {
             return;
         }
-        let Some(newest) = self.pool.up().iter().map(|connection| connection.welcome().minor).max()
-        else {
+        if self.pool.up().is_empty() {
             return;
-        };
-        let options =
-            HedgeOptions { minor: newest.min(ReadTimes::MINOR), ..HedgeOptions::until(deadline) };
+        }
+
+        let options = HedgeOptions::until(deadline);
         let attempt = |connection: Arc<Connection>| async move {
             let asked = self.env.clock.steady_ns();
-            let time = self.ask_trusted_time(&connection, deadline).await;
+            let answer = connection.request(&ReadTimes {}, Bytes::new(), deadline).await;
+            let time = answer.ok().map(|(times, _)| times.trusted_ns);
             time.filter(|time| *time > 0).map(|time| (time, asked)).ok_or(())
         };
         if let Some(reading) = self.first_answer(options, attempt, |()| true).await {
             *self.trusted_time.reading.locked() = Some(reading);
         }
-    }
-
-    /// Asks one node for the trusted time. Older nodes have only the median of the nodes' clocks.
-    /// Nodes of the first release report no time, so this machine's clock is used.
-    async fn ask_trusted_time(&self, node: &Connection, deadline: Instant) -> Option<u64> {
-        let minor = node.welcome().minor;
-        Some(if minor >= ReadTimes::MINOR {
-            node.request(&ReadTimes {}, Bytes::new(), deadline).await.ok()?.0.trusted_ns
-        } else if minor >= ReadClock::MINOR {
-            node.request(&ReadClock {}, Bytes::new(), deadline).await.ok()?.0.median_ns
-        } else {
-            self.env.clock.wall_ns()
-        })
     }
 }

@@ -41,7 +41,6 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::{Class, Code},
     id::{ShardId, Version},
-    message::{ReadClock, ReadTimes},
 };
 use quorate_transport::{connection::Connection, env::Clock};
 use tokio::time::Instant;
@@ -79,23 +78,14 @@ pub(crate) struct VersionAssigner {
     pub(crate) resends: ResendVersionTable,
 }
 
-/// The versions of other writes that nodes have reported in their answers to one part.
+/// The highest version of other writes that nodes have reported in their answers to one part. Nodes
+/// report only versions that were ahead of the clock of the client that wrote them.
 #[derive(Debug, Default)]
-pub(crate) struct ReportedVersions {
-    ahead: AtomicU64,
-    /// The highest version that nodes of an older release have reported. Newer nodes report only
-    /// versions that were ahead of the clock of the client that wrote them. The highest of those is
-    /// in `ahead`.
-    highest: AtomicU64,
-}
+pub(crate) struct ReportedVersions(AtomicU64);
 
 impl ReportedVersions {
-    /// Records the versions in one answer. A node before minor version 4 reports no `ahead`.
-    pub(crate) fn add(&self, highest: Version, ahead: Option<Version>) {
-        match ahead {
-            Some(ahead) => self.ahead.fetch_max(ahead.0, Ordering::Relaxed),
-            None => self.highest.fetch_max(highest.0, Ordering::Relaxed),
-        };
+    pub(crate) fn add(&self, ahead: Version) {
+        self.0.fetch_max(ahead.0, Ordering::Relaxed);
     }
 }
 
@@ -140,29 +130,11 @@ impl WriteOrderTicket {
     }
 
     /// Returns the final version of the write's rows in one shard, after they have reached their
-    /// level with the version `sent`. If the final version is higher, they must be sent again with
-    /// it.
-    pub(crate) fn settle(
-        &self,
-        shard: ShardId,
-        sent: Version,
-        reported: &ReportedVersions,
-    ) -> Version {
-        let versions = &self.versions;
-        let mut earlier = Version(reported.ahead.load(Ordering::Relaxed));
-        let highest = Version(reported.highest.load(Ordering::Relaxed));
-        let is_ahead = versions.is_ahead(highest);
-        let limit = versions.cluster_time();
-        let mut order = versions.order.locked();
-        // A node of an older release reports only the highest version that it has. This write must
-        // exceed that version if it belongs to an earlier write, but not if it belongs to a
-        // concurrent one. A busy client has already seen the versions of earlier writes, and must
-        // not send everything twice. So exceed the reported version only if it is ahead of the
-        // clock, or if the client was idle.
-        if is_ahead || (highest > sent && order.was_idle(self.number)) {
-            earlier = earlier.max(highest);
-        }
-        order.settle(self.number, shard, earlier, limit)
+    /// level. If it is higher than the version that was sent, they must be sent again with it.
+    pub(crate) fn settle(&self, shard: ShardId, reported: &ReportedVersions) -> Version {
+        let earlier = Version(reported.0.load(Ordering::Relaxed));
+        let limit = self.versions.cluster_time();
+        self.versions.order.locked().settle(self.number, shard, earlier, limit)
     }
 
     /// Makes this write's version final in a shard, and returns it. This is for rows that will be
@@ -363,10 +335,7 @@ impl VersionAssigner {
         connection: &Connection,
         deadline: Instant,
     ) {
-        if self.is_far_ahead(version)
-            && connection.welcome().minor >= ReadTimes::MINOR
-            && !(self.observe(version) && self.knows_cluster_time())
-        {
+        if self.is_far_ahead(version) && !(self.observe(version) && self.knows_cluster_time()) {
             // Box this rare path, so that the future of every copy stays small.
             Box::pin(self.read(connection, deadline)).await;
             self.observe(version);
@@ -383,7 +352,7 @@ impl VersionAssigner {
         connection: &Connection,
         timeout: Duration,
     ) {
-        if self.is_far_ahead(accepted) && connection.welcome().minor >= ReadClock::MINOR {
+        if self.is_far_ahead(accepted) {
             let was_known = self.observe(accepted);
             let median =
                 Version(self.read(connection, Instant::now() + timeout).await.unwrap_or(0));

@@ -14,7 +14,7 @@ use std::{
 use bytes::{Buf, Bytes};
 use quorate_protocol::{
     id::{Epoch, MetaIndex, NodeId, ShardId},
-    message::{Gather, Gathered, Question, Select},
+    message::{Gather, Gathered, Question},
 };
 use tokio::{sync::oneshot, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
@@ -134,17 +134,12 @@ async fn fetch(
     cut: Option<u32>,
     senders: Vec<oneshot::Sender<ShardSection>>,
 ) -> Option<()> {
-    let since = match &request.question {
-        Question::Select { selection, .. } => selection.minor(),
-        _ => Gather::MINOR,
-    };
-    let connection =
-        core.connection(node).filter(|connection| connection.welcome().minor >= since)?;
+    let connection = core.connection(node)?;
 
     metrics::counter!("quorate_client_query_pages_total").increment(1);
     core.note_request();
     let deadline = Instant::now() + STREAM_TIMEOUT;
-    let stream = match cut.filter(|_| connection.welcome().minor >= Select::CUT_MINOR) {
+    let stream = match cut {
         Some(cut) => connection.open_stream_with(&request, &cut, deadline).await,
         None => connection.open_stream(&request, Bytes::new(), deadline).await,
     };

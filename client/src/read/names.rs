@@ -2,14 +2,14 @@
 //!
 //! If there are many shards, each node computes the union of the names in its shards. If a node
 //! fails, the other owners of its shards continue after the last delivered name. If those owners
-//! are too few, or run too old a version, the client requests the remaining names shard by shard.
-//! That path handles every kind of failure.
+//! are too few, the client requests the remaining names shard by shard. That path handles every
+//! kind of failure.
 //!
 //! Invariant: a name is listed once if any asked owner of any shard has it. The owners' answers
 //! therefore need not be compared with each other.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::VecDeque,
     future::poll_fn,
     pin::Pin,
     sync::{Arc, OnceLock},
@@ -20,10 +20,9 @@ use bytes::Bytes;
 use futures_core::Stream;
 use quorate_protocol::{
     id::{MetaIndex, ShardId},
-    message::{List, Names, Question, Scan},
+    message::{List, Names, Question},
     select::{Evaluator, Listed},
 };
-use tokio::task::coop::consume_budget;
 
 use super::{
     gather::MIN_GATHERED_SHARDS,
@@ -32,14 +31,12 @@ use super::{
         QuorumReader,
         budget::PageBudget,
         fetch::PageParameters,
-        needs_scan,
         pages::{PagedRequest, piece},
         union,
     },
     plan::{ShardReadPlan, plan},
     prepare::ReadPreparation,
     query::Query,
-    scan,
     series::{PageScheduling, QueryReadPlan, ReadStrategy, ShardMerge, ShardSeriesReader, merged},
 };
 use crate::{core::ClientCore, error::Error};
@@ -93,7 +90,6 @@ pub(super) fn start(
         shard.after = after.cloned();
     }
 
-    let evaluator = evaluator.clone();
     let listed = listed.clone();
     let first_pages = (shards.len() >= MIN_GATHERED_SHARDS).then(|| Question::List {
         measurement: evaluator.selection().measurement.clone(),
@@ -114,12 +110,7 @@ pub(super) fn start(
     });
 
     let list = Arc::clone(&request);
-    let open = move |shard| ShardNameReader {
-        evaluator: evaluator.clone(),
-        request: Arc::clone(&request),
-        index: QuorumReader::new(shard, Arc::clone(&request), None),
-        scan: None,
-    };
+    let open = move |shard| QuorumReader::new(shard, Arc::clone(&request), None);
 
     let by_shard = QueryReadPlan { shards, outline: None, first_pages, open };
     let read_plan = UnionsFirst { list, by_shard };
@@ -135,7 +126,7 @@ struct UnionsFirst<F> {
     by_shard: QueryReadPlan<F>,
 }
 
-impl<F: FnMut(ShardReadPlan) -> ShardNameReader + Send + 'static> ReadStrategy<NameDeduplicator>
+impl<F: FnMut(ShardReadPlan) -> QuorumReader<List> + Send + 'static> ReadStrategy<NameDeduplicator>
     for UnionsFirst<F>
 {
     fn shards(&mut self) -> &mut [ShardReadPlan] {
@@ -186,57 +177,18 @@ async fn read_unions(
     }
 }
 
-/// Reads the names of one shard.
-struct ShardNameReader {
-    evaluator: Evaluator,
-    request: Arc<List>,
-    index: QuorumReader<List>,
-    /// The fallback for owners that are too old to list names from their index. It holds a scan of
-    /// the shard's rows, and the names that the scan has found and that were not delivered yet.
-    scan: Option<(QuorumReader<Scan>, BTreeSet<Bytes>)>,
-}
-
-impl ShardNameReader {
-    async fn next_scanned(&mut self) -> Result<Option<Bytes>, Error> {
-        let Self { evaluator, request, index, scan: scanned } = self;
-        let listed = &request.listed;
-        let last = index.last_key().map(|name| &name[..]);
-        let start =
-            || (scan::for_evaluator(index.shard().clone(), evaluator, None), BTreeSet::new());
-        let (owners, names) = scanned.get_or_insert_with(start);
-        // The scan returns series in key order, so a series key can be delivered at once. For other
-        // names, such as tag values, scan the whole shard first, because the smallest name may come
-        // from the last series.
-        while (names.is_empty() || *listed != Listed::Series)
-            && let Some((key, ())) = owners.next(presence).await?
-        {
-            if evaluator.selects(&key) {
-                listed.names(&key, |name| {
-                    if last < Some(name) && !names.contains(name) {
-                        names.insert(Bytes::copy_from_slice(name));
-                    }
-                });
-            }
-            consume_budget().await;
-        }
-        Ok(names.pop_first())
-    }
-}
-
 /// A `CombineReplicasFn` function that ignores the owners' entries, for reads that need only the
 /// key.
 fn presence<E, F>(_: &[Option<&E>]) -> Result<(), F> {
     Ok(())
 }
 
-impl ShardSeriesReader for ShardNameReader {
+/// Reads the names of one shard.
+impl ShardSeriesReader for QuorumReader<List> {
     type Piece = ();
 
     fn paging(&mut self) -> &mut dyn PageScheduling {
-        match &mut self.scan {
-            Some((owners, _)) => owners,
-            None => &mut self.index,
-        }
+        self
     }
 
     fn bytes((): &()) -> usize {
@@ -244,20 +196,13 @@ impl ShardSeriesReader for ShardNameReader {
     }
 
     async fn read(&mut self) -> Result<Option<(Bytes, ())>, Error> {
-        if self.scan.is_none() {
-            match self.index.next(presence).await {
-                Err(error) if needs_scan(&error) => {}
-                next => return next,
-            }
-        }
-        Ok(self.next_scanned().await?.map(|name| (name, ())))
+        self.next(presence).await
     }
 }
 
 impl PagedRequest for List {
     type Entry = Bytes;
 
-    const SINCE: u16 = Self::MINOR;
     const HAS_WHOLE_ENTRIES: bool = true;
 
     fn for_page(&self, page: &PageParameters) -> Self {

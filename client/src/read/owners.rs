@@ -25,7 +25,7 @@ use quorate_protocol::{
     consistency::Level,
     id::{MetaIndex, NodeId},
     map::ClusterMap,
-    message::{ReadVitals, Recheck},
+    message::Recheck,
     rows::BlockError,
 };
 use tokio::time::Instant;
@@ -55,17 +55,9 @@ pub(super) struct QuorumReader<R: PagedRequest> {
     sources: Vec<ReplicaPager<R>>,
     last_key: Option<Bytes>,
     retries: OwnerRetries,
-    /// Whether an owner was skipped because its version does not support the request.
-    has_old_owner: bool,
     /// How long the read waits for a stalled owner. This doubles each time the read abandons an
     /// owner, so it finishes even if only a slow owner can answer.
     stall_timeout: Duration,
-}
-
-/// Whether a read has failed because too few owners support its request, so that a plain scan may
-/// still succeed.
-pub(super) const fn needs_scan(error: &Error) -> bool {
-    matches!(error, Error::ReadLevel { code: Code::Unsupported, .. })
 }
 
 /// Names a level as the subject of a sentence.
@@ -85,7 +77,7 @@ impl<R: PagedRequest> QuorumReader<R> {
             sources: Vec::new(),
             last_key: after,
             retries: OwnerRetries::default(),
-            has_old_owner: false,
+
             stall_timeout: Duration::ZERO,
         }
     }
@@ -147,7 +139,7 @@ impl<R: PagedRequest> QuorumReader<R> {
             shard: *id,
             answered: answered.count(),
             required,
-            code: if self.has_old_owner { Code::Unsupported } else { last.code },
+            code: last.code,
             reason: edit_facts(&last.explain(core, owners), |why| {
                 format!("{} needs {required} ({why})", level_name(*level))
             }),
@@ -203,14 +195,9 @@ impl<R: PagedRequest> QuorumReader<R> {
     }
 
     /// Adds owners to the read until the level is met, and returns whether it is. Unlike
-    /// [`Self::choose`], this also waits for failed owners that may return. It does not wait if an
-    /// owner was too old for the request, because the caller can then fall back to a plain scan,
-    /// which every owner supports.
+    /// [`Self::choose`], this also waits for failed owners that may return.
     async fn choose_or_wait(&mut self) -> bool {
         while !self.choose() {
-            if self.has_old_owner {
-                return false;
-            }
             let shard = self.shard.id;
             let _wait = self
                 .shard
@@ -260,9 +247,7 @@ impl<R: PagedRequest> QuorumReader<R> {
         let node = self.sources.swap_remove(source).node();
         self.shard.order.note_failure(node);
         let core = &self.shard.core;
-        if why.code == Code::Unsupported {
-            self.has_old_owner = true;
-        } else if why.outlook == RetryOutlook::Stalled {
+        if why.outlook == RetryOutlook::Stalled {
             why.count();
             core.note_detour();
             self.stall_timeout = core.patience().max(self.stall_timeout * 2);
@@ -294,10 +279,7 @@ impl<R: PagedRequest> QuorumReader<R> {
     /// rate limit.
     fn demand_repair(&self, node: NodeId) {
         let ShardReadPlan { core, id: shard, index: meta_index, .. } = self.shard.clone();
-        let connection = core
-            .connection(node)
-            .filter(|connection| connection.welcome().minor >= ReadVitals::MINOR);
-        let Some(connection) = connection else { return };
+        let Some(connection) = core.connection(node) else { return };
         let deadline = Instant::now() + core.config.connect_timeout;
         let request = Recheck { shard, meta_index, from: i64::MIN, to: i64::MAX };
         core.spawn_cold(async move {

@@ -1,6 +1,5 @@
 //! Has the owners of a shard evaluate a query themselves (query pushdown), so that only the result
-//! travels. If the owners are too old for that, the client scans their rows and evaluates the
-//! query. The part of a query that is evaluated for each shard is called a *selection*.
+//! travels. The part of a query that is evaluated for each shard is called a *selection*.
 //!
 //! The module `compare` asks the owners and checks that they agree. `versions` fetches the rows of
 //! the series on which they disagree. `groups` asks for the aggregates of many series in one table,
@@ -22,7 +21,7 @@ use std::{collections::VecDeque, ops::Range, sync::Arc};
 use bytes::Bytes;
 use quorate_protocol::{
     id::{MetaIndex, ShardId},
-    message::{Question, Scan, Select, Selected},
+    message::{Question, Select, Selected},
     select::{
         Condition, Content, EncodedAnswer, Evaluator, Matcher, Output, Selection, SeriesAnswer,
     },
@@ -37,15 +36,12 @@ use super::{
     gather::MIN_GATHERED_SHARDS,
     outline,
     owners::{
-        QuorumReader,
         budget::PageBudget,
         fetch::PageParameters,
-        needs_scan,
         pages::{PagedRequest, piece},
     },
     plan::{ShardReadPlan, plan},
     query::Query,
-    scan,
     series::{PageScheduling, QueryReadPlan, ShardSeriesReader},
 };
 use crate::{
@@ -172,76 +168,32 @@ impl ShardSeriesReader for PushdownReader {
 /// Reads a shard's results for a query, with one answer for each matching series.
 struct ShardAnswerReader {
     comparison: ComparisonContext,
-    source: EvaluationSite,
-    /// The key of the last series that was delivered.
-    last_key: Option<Bytes>,
-}
-
-enum EvaluationSite {
-    Pushed(Box<ComparingReader>),
-    Scanned(Box<QuorumReader<Scan>>),
+    compared: Box<ComparingReader>,
 }
 
 impl ShardAnswerReader {
     fn new(shard: ShardReadPlan, comparison: ComparisonContext, after: Option<Bytes>) -> Self {
         let after = after.or_else(|| shard.after.clone());
-        let compared = ComparingReader::new(shard, comparison.clone(), after.clone());
-        Self { comparison, source: EvaluationSite::Pushed(Box::new(compared)), last_key: after }
+        let compared = Box::new(ComparingReader::new(shard, comparison.clone(), after));
+        Self { comparison, compared }
     }
 
     fn paging(&mut self) -> &mut dyn PageScheduling {
-        match &mut self.source {
-            EvaluationSite::Pushed(compared) => &mut compared.owners,
-            EvaluationSite::Scanned(owners) => &mut **owners,
-        }
+        &mut self.compared.owners
     }
 
     fn shard(&self) -> ShardReadPlan {
-        match &self.source {
-            EvaluationSite::Pushed(compared) => compared.owners.shard().clone(),
-            EvaluationSite::Scanned(owners) => owners.shard().clone(),
-        }
+        self.compared.owners.shard().clone()
     }
 
     async fn next(&mut self) -> Result<Option<SeriesAnswer>, Error> {
-        loop {
-            let next = match &mut self.source {
-                EvaluationSite::Pushed(compared) => match compared.next().await {
-                    Err(error) if needs_scan(&error) => {
-                        let after = self.last_key.clone();
-                        let owners =
-                            scan::for_evaluator(self.shard(), &self.comparison.evaluator, after);
-                        self.source = EvaluationSite::Scanned(Box::new(owners));
-                        continue;
-                    }
-                    next => next?,
-                },
-                EvaluationSite::Scanned(owners) => {
-                    owners.next(scan::merge).await?.map(|(key, rows)| {
-                        // Do not cut the answer into pieces, because the whole series is in memory
-                        // already.
-                        let series = self
-                            .comparison
-                            .evaluator
-                            .clone()
-                            .cut_after(usize::MAX)
-                            .begin(key.clone());
-                        let answer = series.and_then(|mut series| {
-                            series.push(rows);
-                            series.finish()
-                        });
-                        (key, answer)
-                    })
-                }
-            };
-
-            let Some((key, answer)) = next else { return Ok(None) };
-            self.last_key = Some(key.clone());
+        while let Some((key, answer)) = self.compared.next().await? {
             match answer {
                 Some(answer) => return Ok(Some(SeriesAnswer { key, ..answer })),
                 None => consume_budget().await,
             }
         }
+        Ok(None)
     }
 
     /// Starts to read the rest of a long series, if `answer` covers only a part of the query's time
@@ -306,13 +258,8 @@ fn request(selection: Selection, digest: Option<u64>) -> Arc<Select> {
 impl PagedRequest for Select {
     type Entry = EncodedAnswer;
 
-    const SINCE: u16 = Self::MINOR;
     const HAS_WHOLE_ENTRIES: bool = true;
     const IS_CUT: bool = true;
-
-    fn since(&self) -> u16 {
-        self.selection.minor()
-    }
 
     fn for_page(&self, page: &PageParameters) -> Self {
         let mut selection = self.selection.clone();

@@ -1,7 +1,6 @@
 //! Reads the stored rows of a shard, and merges the owners' copies by version.
 //!
-//! Nodes of every protocol version support a scan. It is used for queries in which a node has
-//! nothing to compute, and for shards whose owners are too old for other requests.
+//! A scan serves the queries in which a node has nothing to compute.
 //!
 //! Invariant: a series is delivered whole or not at all, unless the scan has a limit of rows.
 
@@ -14,10 +13,9 @@ use bytes::Bytes;
 use quorate_protocol::{
     batch::DecodeError,
     frame::MAX_PAYLOAD,
-    message::{self, Scan, TagMatch},
-    point::key::SeriesName,
+    message::{self, Scan},
     rows::{BlockError, Rows, sparse},
-    select::{Content, Evaluator},
+    select::Content,
 };
 
 use super::{
@@ -51,53 +49,11 @@ pub(super) fn of_query(shard: ShardReadPlan, query: &Query) -> QuorumReader<Scan
     QuorumReader::new(shard, Arc::new(request), None)
 }
 
-/// Scans a shard whose owners are too old to evaluate a selection. Fetches all rows that
-/// `evaluator` needs from the series after `after`, and possibly series that it does not need.
-pub(super) fn for_evaluator(
-    shard: ShardReadPlan,
-    evaluator: &Evaluator,
-    after: Option<Bytes>,
-) -> QuorumReader<Scan> {
-    metrics::counter!("quorate_client_query_fallbacks_total").increment(1);
-    let selection = evaluator.selection();
-    let (measurement, tags) = match &selection.series[..] {
-        [key] => {
-            let SeriesName { measurement, tags } = SeriesName::parse(key);
-            let tags = tags.into_iter().map(|(key, value)| TagMatch {
-                key: key.into(),
-                values: vec![value.into()],
-                pattern: None,
-            });
-            (Some(measurement.into()), tags.collect())
-        }
-        _ => (selection.measurement.clone(), selection.condition.implied_tags()),
-    };
-
-    let request = Scan {
-        shard: shard.id,
-        meta_index: shard.index,
-        measurement,
-        tags,
-        fields: evaluator.fields_to_read().to_vec(),
-        from: selection.from,
-        to: selection.to,
-        after: None,
-        limit: 0,
-        rows: 0,
-    };
-    QuorumReader::new(shard, Arc::new(request), after)
-}
-
 /// One owner's rows of a series, still encoded.
 #[derive(PartialEq, Eq)]
 pub(super) struct EncodedSeriesRows {
     key: Bytes,
     blocks: Vec<Bytes>,
-}
-
-/// Merges the owners' rows of a series into one row for each time.
-pub(super) fn merge(copies: &[Option<&EncodedSeriesRows>]) -> Result<Rows, (usize, BlockError)> {
-    collapsed(copies).map(Rows::merge)
 }
 
 /// The rows of a series in one or more pieces. An error has the index of the owner whose rows
@@ -192,7 +148,6 @@ fn keep_newest_ids(parts: &mut [Rows]) {
 impl PagedRequest for Scan {
     type Entry = EncodedSeriesRows;
 
-    const SINCE: u16 = 0;
     const HAS_WHOLE_ENTRIES: bool = false;
 
     fn for_page(&self, page: &PageParameters) -> Self {

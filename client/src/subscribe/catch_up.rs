@@ -59,7 +59,7 @@ async fn wait(shared: &SharedSubscriptionState, deadline: Instant) -> Result<(),
     let mut calls = Vec::new();
     for (node, shards) in &asked {
         for shards in shards.chunks(MAX_FOLLOWED) {
-            calls.push(positions(shared, *node, map.index, shards, deadline));
+            calls.push(positions(shared, *node, map.index, shards));
         }
     }
     for (shard, end) in join_all(calls).await.into_iter().flatten() {
@@ -90,7 +90,6 @@ pub(super) async fn positions(
     node: NodeId,
     meta_index: MetaIndex,
     shards: &[FollowShard],
-    deadline: Instant,
 ) -> Vec<(ShardId, (NodeId, Sequence))> {
     let Some(connection) = shared.core.connection(node) else { return Vec::new() };
     let mut left = shards.len();
@@ -107,6 +106,6 @@ pub(super) async fn positions(
     let request = Follow { meta_index, shards: shards.to_vec() };
     // Ignore a failure of this node. The caller can work with the journal positions that the other
     // owners report.
-    let _ = connection.listen(&request, deadline, listener).await;
+    let _ = connection.listen(&request, listener).await;
     all.try_iter().collect()
 }

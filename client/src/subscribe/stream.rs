@@ -28,10 +28,7 @@ use tokio::{
 use super::{
     SharedSubscriptionState, StoredBatch, catch_up::positions, forwarding, shards::RequestedShards,
 };
-use crate::{
-    connection::{Connection, NotSent, RequestError},
-    error::Advice,
-};
+use crate::connection::{Connection, RequestError};
 
 /// Follows a node until the subscription ends.
 pub(super) async fn run(
@@ -83,7 +80,7 @@ async fn check_journal(
 ) -> bool {
     let core = &shared.core;
     let mut has_answered = false;
-    let deadline = Instant::now() + core.config.connect_timeout;
+
     for shards in requested.chunks(MAX_FOLLOWED) {
         let names = |&(shard, _): &(ShardId, bool)| FollowShard {
             shard,
@@ -92,7 +89,7 @@ async fn check_journal(
         };
         let shards: Vec<_> = shards.iter().map(names).collect();
         let index = core.topology.map().index;
-        for (shard, (owner, end)) in positions(shared, node, index, &shards, deadline).await {
+        for (shard, (owner, end)) in positions(shared, node, index, &shards).await {
             shared.shards.locked().check_end(shard, owner, end);
             has_answered = true;
         }
@@ -116,18 +113,7 @@ enum FollowError {
 impl FollowError {
     /// The error message, for the node with this name.
     fn of(&self, node: &str) -> String {
-        match (self, self.code()) {
-            (_, Code::Unsupported) => {
-                format!("node {node} does not support subscriptions yet")
-            }
-            (Self::Request(RequestError::NotSent(NotSent::Full)), _) => {
-                let facts = format!(
-                    "node {node} runs an earlier version, which accepts no further subscriptions from this client"
-                );
-                Advice::attach(&facts, [Advice::UpgradeNodes])
-            }
-            _ => format!("node {node}: {self}"),
-        }
+        format!("node {node}: {self}")
     }
 
     const fn code(&self) -> Code {
@@ -168,7 +154,6 @@ async fn listen(
     node: NodeId,
     request: Follow,
 ) -> Result<(), FollowError> {
-    let deadline = Instant::now() + shared.core.config.connect_timeout;
     // Set when the listener stops: true if the request must be sent again, false if the node has
     // sent a wrong batch.
     let is_again = Arc::new(OnceLock::new());
@@ -182,7 +167,7 @@ async fn listen(
                 ControlFlow::Break(())
             }
         };
-    connection.listen(&request, deadline, listener).await?;
+    connection.listen(&request, listener).await?;
     match is_again.get() {
         Some(true) => Ok(()),
         Some(false) => Err(FollowError::Wrong),
@@ -264,25 +249,4 @@ fn parse(
         return Err(FollowError::Wrong);
     }
     Ok(StoredBatch { encoded, node, sequence: notice.sequence, filter: shared.filter.clone() })
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_protocol::{id::MetaIndex, message::Failure};
-
-    use super::*;
-
-    #[test]
-    fn a_node_that_is_too_old_is_named_with_what_to_do() {
-        let failure = |code| Failure {
-            code,
-            retry_after_ms: 0,
-            meta_index: MetaIndex(0),
-            detail: "op 0x0036".to_owned(),
-        };
-        let why = |code| FollowError::from(RequestError::Failure(failure(code)));
-        assert_eq!(why(Code::Unsupported).code(), Code::Unsupported);
-        assert!(why(Code::Unsupported).of("n3").contains("node n3 does not support subscriptions"));
-        assert!(why(Code::Busy).of("n3").contains("op 0x0036"));
-    }
 }

@@ -15,7 +15,7 @@ use quorate_protocol::{
     batch::Batch,
     code::Code,
     id::{DatabaseId, PolicyId},
-    message::{Delete, ListDrops},
+    message::ListDrops,
 };
 use tokio::time::Instant;
 
@@ -135,13 +135,8 @@ impl WriteCoordinator<'_> {
         let version = self.version;
         let deadline = self.requirements.deadline;
         let request = |meta_index, _| ListDrops { database, version, meta_index };
-        match self.core.ask_until(Delete::MINOR, request, Bytes::new(), deadline).await {
-            Ok((_, (_, list))) => DroppedNames::decode(&list, policy)
-                .map_err(|why| Error::refused(Code::Internal, why.to_string())),
-            // The node is too old to list dropped fields. No field can be dropped while the cluster
-            // has such a node, so the list is empty.
-            Err(error) if error.code() == Code::Unsupported => Ok(DroppedNames::default()),
-            Err(error) => Err(error),
-        }
+        let (_, (_, list)) = self.core.ask_until(request, Bytes::new(), deadline).await?;
+        DroppedNames::decode(&list, policy)
+            .map_err(|why| Error::refused(Code::Internal, why.to_string()))
     }
 }

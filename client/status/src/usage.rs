@@ -87,9 +87,7 @@ pub fn gaps(usage: &DatabaseUsage) -> Vec<String> {
     }
     if !usage.uncounted_nodes.is_empty() {
         let nodes = first_few(&usage.uncounted_nodes, 5);
-        gaps.push(format!(
-            "the size on disk leaves out nodes that are down or run an earlier release: {nodes}"
-        ));
+        gaps.push(format!("the size on disk leaves out nodes that are down: {nodes}"));
     }
     gaps
 }

@@ -34,7 +34,6 @@ use super::{
     machine::{APPLIED_KEY, MEMBERSHIP_KEY, MapStateMachine},
     rows, state,
     store::{LEVEL_KEY, MetaTables, unseal},
-    version_gate::VersionGate,
 };
 
 /// The key in the `state` table of the id ranges that recoveries have skipped.
@@ -118,8 +117,8 @@ impl Meta {
     #[boxed]
     pub async fn succeed(&self, cluster: ClusterId, node: NodeId) -> Result<(), MetaError> {
         let store = self.store()?;
-        let gate = Arc::clone(&self.gate);
-        store.persist(move |store, txn| go_on(store, txn, &gate, cluster, node)).await?;
+
+        store.persist(move |store, txn| go_on(store, txn, cluster, node)).await?;
         // Opening the state machine publishes the new map.
         MapStateMachine::open(store, Arc::clone(&self.map_history), Arc::clone(&self.gate))?;
         Ok(())
@@ -139,7 +138,7 @@ pub fn former_map(dir: &Path) -> Result<ClusterMap, StoreError> {
 fn go_on(
     store: &MetaTables,
     txn: &mut RwTxn<'_>,
-    gate: &VersionGate,
+
     cluster: ClusterId,
     node: NodeId,
 ) -> Result<(), StoreError> {
@@ -184,14 +183,10 @@ fn go_on(
     map.definitions.retain(|definition| **definition != Definition::StillNew);
 
     // Record the recovery, so that returning nodes can report the revocations that this log lacks.
-    // A member of an earlier version could not read the record. Without the record, returning nodes
-    // leave their revocations to an operator.
-    if level >= LostAccess::MINOR || gate.check_minor(&map, LostAccess::MINOR, None).is_ok() {
-        let index = map.index.0;
-        let next_database = DatabaseId(map.next.database);
-        map.define(Definition::Recovered(Recovered { lost, end, index, next_database }));
-        level = level.max(LostAccess::MINOR);
-    }
+    let index = map.index.0;
+    let next_database = DatabaseId(map.next.database);
+    map.define(Definition::Recovered(Recovered { lost, end, index, next_database }));
+    level = level.max(LostAccess::MINOR);
 
     // Store the state as if Raft had applied and purged its log up to the new index, in a new term.
     term += 1;

@@ -63,10 +63,7 @@ impl RaftControl {
         }
 
         let successors = successors(map, &now, up);
-        let voters = now.membership_config.voter_ids().filter(|id| *id != self.node);
-        let able =
-            voters.filter(|id| up.contains(id)).all(|id| self.transport.hands_over(NodeId(id)));
-        if successors.is_empty() || !able {
+        if successors.is_empty() {
             return HandoverOutcome::Impossible;
         }
 

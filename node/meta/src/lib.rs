@@ -120,7 +120,7 @@ pub use self::{
     forced_recovery::{Gap, former_map},
     former::Former,
     inspect::{Intact, Stored, inspect},
-    map_history::{News, SCHEMAS_MINOR},
+    map_history::News,
     network::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture},
     removal_advice::if_gone_for_good,
     restoring::unfinished_restore,
@@ -255,9 +255,9 @@ impl Meta {
         self.map_history.since(after)
     }
 
-    /// Like [`Self::since`], for a peer that speaks this minor version. It may get smaller updates.
-    pub fn since_for(&self, after: MetaIndex, minor: u16) -> News {
-        self.map_history.since_for(after, minor)
+    /// Like [`Self::since`], for a minimal client, which cannot read the schemas of policies.
+    pub fn since_without_schemas(&self, after: MetaIndex) -> News {
+        self.map_history.since_for(after, false)
     }
 
     /// Commits a change if this node leads. The outcome may be a refusal; see
@@ -320,16 +320,6 @@ impl Meta {
     #[must_use]
     pub fn level(&self) -> u16 {
         self.gate.level()
-    }
-
-    /// The minor version that a node speaks, as far as it has ever said so.
-    pub fn minor_of(&self, node: NodeId) -> Option<u16> {
-        self.gate.announced_minor(node)
-    }
-
-    /// Whether every member has said that it speaks this minor version.
-    pub fn all_speak(&self, map: &ClusterMap, minor: u16) -> bool {
-        map.index.0 > 0 && self.gate.check_minor(map, minor, None).is_ok()
     }
 
     /// Whether this node's version differs from the recorded one; see [`Meta::note_minor`].

@@ -21,56 +21,6 @@ use quorate_protocol::{
 use serde::Serialize;
 use tokio::sync::watch;
 
-/// The minor version from which watchers get the schemas of policies, and the changes that remove
-/// fields. An earlier watcher gets the whole map instead of a step that removes fields.
-pub const SCHEMAS_MINOR: u16 = 4;
-/// A watcher before this minor version searches all measurements for each change that removes
-/// fields. The whole map is cheaper for it than a step with many such changes.
-const QUICK_REMOVAL_MINOR: u16 = 6;
-/// The most changes that remove fields in a step for a watcher before `QUICK_REMOVAL_MINOR`.
-const MOST_FIELDS_GONE: usize = 16;
-
-/// Which steps a watcher can take, by its protocol version. A later generation takes every step
-/// that an earlier one takes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum WatcherGeneration {
-    /// The watcher knows neither schemas nor the changes that remove fields.
-    WithoutSchemas,
-    /// The watcher knows both, but is slow to apply many removals of fields.
-    SlowRemoval,
-    /// The watcher takes every step.
-    Current,
-}
-
-impl WatcherGeneration {
-    const fn of_minor(minor: u16) -> Self {
-        match minor {
-            0..SCHEMAS_MINOR => Self::WithoutSchemas,
-            SCHEMAS_MINOR..QUICK_REMOVAL_MINOR => Self::SlowRemoval,
-            QUICK_REMOVAL_MINOR.. => Self::Current,
-        }
-    }
-
-    /// The oldest generation that gets these changes as a step.
-    fn oldest_for(changes: &[MapChange]) -> Self {
-        // Count the removals from the field lists of databases, and from the own lists of policies.
-        let shared =
-            changes.iter().filter(|change| matches!(change, MapChange::FieldsGone { .. })).count();
-        let own = changes
-            .iter()
-            .filter(|change| matches!(change, MapChange::PolicyFieldsGone { .. }))
-            .count();
-
-        if shared.max(own) > MOST_FIELDS_GONE {
-            Self::Current
-        } else if shared > 0 {
-            Self::SlowRemoval
-        } else {
-            Self::WithoutSchemas
-        }
-    }
-}
-
 /// The updates that bring a watcher to a newer map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct News {
@@ -124,8 +74,8 @@ struct EncodedDelta {
     without_schemas: Option<Bytes>,
     /// The clients whose grants this step changes.
     regranted: Vec<String>,
-    /// Watchers of an earlier generation get the whole map instead of this step.
-    oldest_watcher: WatcherGeneration,
+    /// Whether the step removes fields. A watcher that knows no schemas gets the whole map instead.
+    removes_fields: bool,
 }
 
 impl EncodedDelta {
@@ -169,18 +119,16 @@ impl MapHistory {
         self.map.send_replace(Arc::clone(map));
     }
 
-    /// The updates that lead from the map at `after` to the newest map, for a watcher of any
-    /// version.
+    /// The updates that lead from the map at `after` to the newest map.
     pub(super) fn since(&self, after: MetaIndex) -> News {
-        self.since_for(after, 0)
+        self.since_for(after, true)
     }
 
-    /// Like [`Self::since`], for a watcher that speaks this minor version.
-    pub(super) fn since_for(&self, after: MetaIndex, minor: u16) -> News {
+    /// Like [`Self::since`], for a watcher that may or may not know the schemas of policies.
+    pub(super) fn since_for(&self, after: MetaIndex, has_schemas: bool) -> News {
         let mut recent = self.recent.locked();
         let map = Arc::clone(&recent.map);
-        let watcher = WatcherGeneration::of_minor(minor);
-        let has_schemas = watcher != WatcherGeneration::WithoutSchemas;
+
         let mut news = News { index: map.index, map, has_schemas, ..News::default() };
         if after >= news.index {
             return news;
@@ -188,7 +136,7 @@ impl MapHistory {
 
         let first = recent.steps.partition_point(|step| step.from < after);
         let steps = recent.steps.range(first..);
-        let are_known = steps.clone().all(|step| step.oldest_watcher <= watcher);
+        let are_known = has_schemas || !steps.clone().any(|step| step.removes_fields);
         match steps.clone().next() {
             // A watcher without a map gets the whole one: it is never larger than all its steps.
             Some(step) if step.from == after && after.0 > 0 && are_known => {
@@ -214,7 +162,8 @@ impl RecentMaps {
                 delta.changes.iter().filter_map(|change| change.client().map(str::to_owned));
             let regranted: Vec<String> = regranted.collect();
             delta.changes.retain(|change| !change.is_for_nodes());
-            let oldest_watcher = WatcherGeneration::oldest_for(&delta.changes);
+            let removes_fields =
+                delta.changes.iter().any(|change| matches!(change, MapChange::FieldsGone { .. }));
             let without_schemas = delta.changes.iter().any(MapChange::is_of_schema).then(|| {
                 let changes =
                     delta.changes.iter().filter(|change| !change.is_of_schema()).cloned().collect();
@@ -222,7 +171,7 @@ impl RecentMaps {
             });
             let encoded = encode(&MapUpdate::Delta(delta));
             let step =
-                EncodedDelta { from, index, encoded, without_schemas, regranted, oldest_watcher };
+                EncodedDelta { from, index, encoded, without_schemas, regranted, removes_fields };
             self.bytes += step.bytes();
             self.steps.push_back(step);
         }
@@ -323,10 +272,14 @@ mod tests {
             &next,
             vec![MapDelta { changes: vec![gone], ..MapDelta::between(&map(1), &next) }],
         );
-        let update = |minor| {
-            postcard::from_bytes(&map_history.since_for(MetaIndex(1), minor).joined()).unwrap()
+        let update = |has_schemas| {
+            postcard::from_bytes(&map_history.since_for(MetaIndex(1), has_schemas).joined())
+                .unwrap()
         };
-        assert!(matches!([update(3), update(4)], [MapUpdate::Whole(_), MapUpdate::Delta(_)]));
+        assert!(matches!(
+            [update(false), update(true)],
+            [MapUpdate::Whole(_), MapUpdate::Delta(_)]
+        ));
     }
 
     #[test]

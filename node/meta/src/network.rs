@@ -98,11 +98,6 @@ pub trait RaftTransport: Send + Sync + 'static {
         Box::pin(async { true })
     }
 
-    /// Whether a node is known to support handovers. Other nodes are never asked to take the lead.
-    fn hands_over(&self, _node: NodeId) -> bool {
-        false
-    }
-
     /// Asks `peer` to stand for election at once, which hands it to [`super::Meta::stand`], on
     /// behalf of the leader of `term`. The answer is empty.
     fn stand(&self, peer: Peer, _term: u64, _ttl: Duration) -> TransportFuture<'_> {

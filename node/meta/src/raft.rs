@@ -27,9 +27,6 @@ const MAX_ANSWER: usize = 1 << 20;
 /// An append of at least this many bytes gets its own stream, so that heartbeats can overtake it.
 const LARGE_APPEND_BYTES: usize = 32 << 10;
 
-/// The minor protocol version that added handovers and the choice of voters.
-pub const HANDOVER: u16 = 1;
-
 /// The `RaftTransport` of a real node. It is named after the lanes of its connections, which are
 /// long-lived QUIC streams that carry many requests at once.
 pub struct Lanes {
@@ -49,10 +46,7 @@ impl Lanes {
         if self.is_connected(to) && !self.links.is_refused_by(to) {
             return None;
         }
-        let able = |via| {
-            let connection = self.pool.peer(via)?.connection();
-            connection.filter(|connection| connection.welcome().minor >= Relay::MINOR)
-        };
+        let able = |via| self.pool.peer(via)?.connection();
         able(self.links.relay_to(to, |via| able(via).is_some())?)
     }
 
@@ -156,11 +150,6 @@ impl RaftTransport for Lanes {
             let answer = connection.request(&Status {}, Bytes::new(), Instant::now() + ttl).await;
             answer.is_ok_and(|(status, _)| status.leader.is_none())
         })
-    }
-
-    fn hands_over(&self, node: NodeId) -> bool {
-        let connection = self.pool.peer(node).and_then(|handle| handle.connection());
-        connection.is_some_and(|connection| connection.welcome().minor >= HANDOVER)
     }
 
     fn stand(&self, peer: Peer, term: u64, ttl: Duration) -> TransportFuture<'_> {

@@ -80,10 +80,6 @@ impl RaftTransport for Wire {
         self.target(&Peer { id, addr: String::new() }).is_ok()
     }
 
-    fn hands_over(&self, _: NodeId) -> bool {
-        !self.net.old.load(std::sync::atomic::Ordering::Relaxed)
-    }
-
     fn stand(&self, peer: Peer, term: u64, _: Duration) -> TransportFuture<'_> {
         Box::pin(async move {
             let target = self.target(&peer)?;

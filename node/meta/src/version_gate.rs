@@ -18,14 +18,13 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{
     change::Change,
     growth::is_left_to_grow,
+    hello::OLDEST_MINOR,
     id::NodeId,
     map::{ClusterMap, Node},
     restore::RestoreStep,
 };
-use tokio::sync::watch;
 
 use super::{
-    Meta,
     error::{MetaError, StoreError},
     store::MetaStore,
 };
@@ -42,8 +41,6 @@ pub(super) struct VersionGate {
     writing: tokio::sync::Mutex<()>,
     /// The highest minor version of any command that was applied.
     level: AtomicU16,
-    /// Signals that a node has announced another version, or that the level has changed.
-    changes: watch::Sender<()>,
 }
 
 impl VersionGate {
@@ -59,17 +56,12 @@ impl VersionGate {
     }
 
     pub(super) fn set_level(&self, level: u16) {
-        self.changes.send_if_modified(|()| self.level.swap(level, Ordering::Relaxed) != level);
+        self.level.store(level, Ordering::Relaxed);
     }
 
     /// Whether this version differs from the one recorded for the node.
     pub(super) fn is_news(&self, node: NodeId, minor: u16) -> bool {
         self.spoken.locked().get(&node) != Some(&minor)
-    }
-
-    /// The minor version that a node has last announced, even before this process started.
-    pub(super) fn announced_minor(&self, node: NodeId) -> Option<u16> {
-        self.spoken.locked().get(&node).copied()
     }
 
     /// Records the minor version that a node speaks, on disk first.
@@ -87,7 +79,7 @@ impl VersionGate {
             .run(move |store| store.write(|store, txn| store.put(txn, NODE_VERSIONS_KEY, &spoken)));
         written.await?;
         self.spoken.locked().insert(node, minor);
-        self.changes.send_replace(());
+
         Ok(())
     }
 
@@ -141,8 +133,9 @@ impl VersionGate {
         minor: u16,
         lost: Option<NodeId>,
     ) -> Result<(), MetaError> {
-        // Once a command of this version is in the log, every member knows the version.
-        if minor <= self.level() {
+        // Once a command of this version is in the log, every member knows the version. A member
+        // below the oldest version cannot connect until it is upgraded.
+        if minor <= self.level().max(OLDEST_MINOR) {
             return Ok(());
         }
 
@@ -167,21 +160,6 @@ impl VersionGate {
     }
 }
 
-impl Meta {
-    /// Fails unless every member has said that it speaks this minor version. `me` is this node.
-    pub fn check_spoken(&self, me: NodeId, minor: u16) -> Result<(), MetaError> {
-        let map = self.map();
-        // A node that joins replays old maps, which lack the later members.
-        map.node(me).ok_or(MetaError::NotStarted)?;
-        self.gate.check_minor(&map, minor, None)
-    }
-
-    /// Tells when [`Self::check_spoken`] may have another result for the same map.
-    pub fn watch_spoken(&self) -> watch::Receiver<()> {
-        self.gate.changes.subscribe()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use quorate_protocol::{code::Code, map::NodeState};
@@ -200,8 +178,9 @@ mod tests {
         ClusterMap { nodes: nodes.collect(), ..ClusterMap::default() }
     }
 
+    /// The members speak so many minor versions beyond the oldest.
     fn gate(spoken: &[(u64, u16)]) -> VersionGate {
-        let spoken = spoken.iter().map(|(id, minor)| (NodeId(*id), *minor)).collect();
+        let spoken = spoken.iter().map(|(id, minor)| (NodeId(*id), OLDEST_MINOR + minor)).collect();
         VersionGate { spoken: Mutex::new(spoken), ..VersionGate::default() }
     }
 
@@ -209,7 +188,7 @@ mod tests {
     fn a_later_change_waits_until_every_member_knows_it() {
         let three = map(&[NodeState::Active, NodeState::NonVoter, NodeState::Active]);
         let refused = |gate: &VersionGate| {
-            let error = gate.check_minor(&three, 1, None).unwrap_err();
+            let error = gate.check_minor(&three, OLDEST_MINOR + 1, None).unwrap_err();
             (error.code(), error.to_string())
         };
         let (code, text) = refused(&gate(&[(1, 1), (2, 0), (3, 1)]));
@@ -219,10 +198,13 @@ mod tests {
         assert_eq!(code, Code::NotReady);
         assert!(text.contains("n3"), "{text}");
         let all = gate(&[(1, 1), (2, 2), (3, 1)]);
-        assert!(all.check_minor(&three, 1, None).is_ok());
-        assert!(all.check_minor(&three, 2, None).is_err(), "not all know a still later one");
+        assert!(all.check_minor(&three, OLDEST_MINOR + 1, None).is_ok());
         assert!(
-            gate(&[]).check_minor(&three, 0, None).is_ok(),
+            all.check_minor(&three, OLDEST_MINOR + 2, None).is_err(),
+            "not all know a still later one"
+        );
+        assert!(
+            gate(&[]).check_minor(&three, OLDEST_MINOR, None).is_ok(),
             "what was always there waits for nobody"
         );
     }
@@ -230,7 +212,7 @@ mod tests {
     #[test]
     fn who_has_left_holds_nothing_up() {
         let one = map(&[NodeState::Active, NodeState::Removed]);
-        assert!(gate(&[(1, 1), (2, 0)]).check_minor(&one, 1, None).is_ok());
+        assert!(gate(&[(1, 1), (2, 0)]).check_minor(&one, OLDEST_MINOR + 1, None).is_ok());
     }
 
     #[test]

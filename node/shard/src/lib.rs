@@ -141,7 +141,7 @@ pub use self::{
         list::{Listing, name_cache::ListQuestion, union::UnionListing},
         memory::{Lease, condition_bytes},
         repair_scan::RepairScan,
-        scan::{BUNDLES_MINOR, Scan, ScanItem, SeriesParts, SeriesRows},
+        scan::{Scan, ScanItem, SeriesParts, SeriesRows},
         time_range::Progress,
         time_slice::TimeSlice,
     },

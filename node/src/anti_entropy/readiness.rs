@@ -21,22 +21,22 @@ use quorate_protocol::{
     cold::ColdSort,
     consistency::Level,
     id::{NodeId, ShardId},
-    message::{Arrivals, Comparisons, Failure, Notice, Recheck, ShardProof},
+    message::{Comparisons, Failure, Notice, Recheck, ShardProof},
 };
 use quorate_transport::pool::PeerState;
 use tokio::time::{Instant, sleep};
 
-use super::{AntiEntropy, backlog::HalfOpenTimes, is_enabled, rounds::comparable};
-use crate::{context::peer_health::PeerCondition, notice::notice, repair::hint_limit};
+use super::{AntiEntropy, backlog::HalfOpenTimes, is_enabled};
+use crate::{context::peer_health::PeerCondition, notice::notice};
 
 /// For this long after the node's start, a member counts as possibly up while the first attempt to
 /// connect to it is still running. Connecting takes half of this time if the first packet is lost.
 const FIRST_DIAL_GRACE: Duration = Duration::from_secs(2);
-/// How long a read waits for this replica to be compared with the other owners. A current client
-/// then asks other owners, and retries here if it needs this replica. A client of an earlier
-/// release does not retry, so its reads wait longer.
+/// How long a read waits for this replica to be compared with the other owners. A client then asks
+/// other owners, and retries here if it needs this replica.
 const READ_WAIT: Duration = Duration::from_secs(1);
-const READ_WAIT_OF_OLD_CLIENTS: Duration = Duration::from_secs(30);
+/// As [`READ_WAIT`], for a minimal client, which does not retry.
+const READ_WAIT_OF_MINIMAL_CLIENTS: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The delay after which a refused reader may retry, in ms.
 const RETRY_MS: u32 = 200;
@@ -47,7 +47,7 @@ const HURRIED_FOR: Duration = Duration::from_secs(3);
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
 /// Whether it is worth waiting for a comparison of replicas with the member `node`. That is so if
-/// the member is connected, supports comparisons, and its condition is no worse than `worst`. Just
+/// the member is connected, and its condition is no worse than `worst`. Just
 /// after this node's start, the condition is ignored, and a member that is still being dialled
 /// counts too.
 pub(super) fn is_awaited(anti_entropy: &AntiEntropy, node: NodeId, worst: PeerCondition) -> bool {
@@ -59,7 +59,7 @@ pub(super) fn is_awaited(anti_entropy: &AntiEntropy, node: NodeId, worst: PeerCo
             .is_none_or(|peer| matches!(peer.state(), PeerState::Connecting))
     };
     let has_just_started = anti_entropy.started.elapsed() < FIRST_DIAL_GRACE;
-    match comparable(&anti_entropy.cx, node) {
+    match anti_entropy.cx.connection(node) {
         Some(_) => anti_entropy.cx.condition_of(node) <= worst || has_just_started,
         None => has_just_started && is_dialling(),
     }
@@ -72,15 +72,13 @@ impl AntiEntropy {
         &self,
         shard: ShardId,
         times: HalfOpenTimes,
-        reader_minor: u16,
+        is_minimal: bool,
     ) -> Result<(), Failure> {
-        let wait =
-            if reader_minor >= Arrivals::MINOR { READ_WAIT } else { READ_WAIT_OF_OLD_CLIENTS };
+        let wait = if is_minimal { READ_WAIT_OF_MINIMAL_CLIENTS } else { READ_WAIT };
         let deadline = Instant::now() + wait;
         while self.is_uncompared(shard, times) {
-            // A client of an earlier release cannot say whether it has another owner to ask, so
-            // assume that it needs this replica.
-            let is_needed = reader_minor < hint_limit::MINOR || !self.has_quorum_elsewhere(shard);
+            // A minimal client may ask no other owner, so assume that it needs this replica.
+            let is_needed = is_minimal || !self.has_quorum_elsewhere(shard);
             if is_needed {
                 self.lift_throttle(shard);
             }
@@ -111,9 +109,7 @@ impl AntiEntropy {
         told.retain(|_, at| at.elapsed() < HURRIED_FOR / 3);
         let connections =
             self.co_owners(shard).into_iter().filter_map(|owner| self.cx.connection(owner));
-        for connection in
-            connections.filter(|connection| connection.welcome().minor >= hint_limit::MINOR)
-        {
+        for connection in connections {
             let Entry::Vacant(entry) = told.entry(connection.node()) else { continue };
             let deadline = *entry.insert(Instant::now()) + HURRIED_FOR;
             let meta_index = self.cx.routing.index();
@@ -201,7 +197,7 @@ impl AntiEntropy {
             let connection = self.cx.connection(*node);
             let answered = backlogs.get(node).filter(|backlog| backlog.process.is_some());
             connection.is_some_and(|connection| {
-                comparable(&self.cx, *node).is_none()
+                self.cx.connection(*node).is_none()
                     || answered.is_some_and(|process| process.connection == connection.stable_id())
             })
         };
@@ -266,7 +262,7 @@ impl AntiEntropy {
     /// Reports a comparison that keeps failing on this node's side.
     pub(crate) fn comparison_notice(&self) -> Option<Notice> {
         let backlogs = self.backlogs.locked();
-        let up = backlogs.iter().filter(|(node, _)| comparable(&self.cx, **node).is_some());
+        let up = backlogs.iter().filter(|(node, _)| self.cx.connection(**node).is_some());
         let pending = up.flat_map(|(node, backlog)| {
             backlog.pending().iter().map(move |comparison| (node, comparison))
         });

@@ -145,13 +145,6 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
     }
 }
 
-/// The connection to a member that can be compared with. A member before protocol 1.3 keeps no log
-/// of arrivals.
-pub(super) fn comparable(cx: &NodeContext, node: NodeId) -> Option<Arc<Connection>> {
-    let connection = cx.pool.peer(node)?.connection()?;
-    (connection.welcome().minor >= Arrivals::MINOR).then_some(connection)
-}
-
 /// The start id of the peer's process, which changes when the peer restarts.
 fn process(connection: &Connection) -> u128 {
     connection.introduction().map_or(0, |introduction| introduction.start)
@@ -186,7 +179,7 @@ impl ComparisonScheduler {
             .pool
             .peers()
             .iter()
-            .filter_map(|peer| comparable(&anti_entropy.cx, peer.node()))
+            .filter_map(|peer| anti_entropy.cx.connection(peer.node()))
         {
             let node = connection.node();
             let id = connection.stable_id();
@@ -344,7 +337,7 @@ impl ComparisonScheduler {
         });
 
         let jobs = backlogs.iter().filter_map(|(node, backlog)| {
-            let connection = comparable(&anti_entropy.cx, *node)?;
+            let connection = anti_entropy.cx.connection(*node)?;
             let may = |shard, cause, is_whole| {
                 let is_lacking = |owner| snapshot.map.is_lacking(shard, owner);
                 let has_slot =
@@ -425,7 +418,7 @@ impl ComparisonScheduler {
             }
         };
 
-        let connection = comparable(&self.anti_entropy.cx, owner);
+        let connection = self.anti_entropy.cx.connection(owner);
         // Ask the co-owner to pull from this node. That is unnecessary for recent arrivals if it is
         // connected, because its own rounds find them.
         if job.is_whole || connection.is_none() {

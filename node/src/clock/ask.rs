@@ -6,15 +6,11 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_protocol::{
-    id::NodeId,
-    map::Node,
-    message::{ReadClock, ReadTimes},
-};
+use quorate_protocol::{id::NodeId, message::ReadTimes};
 use quorate_transport::{connection::Connection, pool::Pool};
 use tokio::{task::JoinSet, time::Instant};
 
-use super::{ClockReading, ClusterClock, PeerClock};
+use super::{ClockReading, ClusterClock};
 use crate::meta::Meta;
 
 impl ClusterClock {
@@ -38,9 +34,7 @@ impl ClusterClock {
             if !visited.insert(node) {
                 continue;
             }
-            if connection.welcome().minor < ReadClock::MINOR {
-                self.record(node, PeerClock::Unsupported);
-            } else if self.is_due(node, id, every) {
+            if self.is_due(node, id, every) {
                 let clocks = Arc::clone(self);
                 asked.spawn(async move { clocks.read(&connection, timeout).await });
             }
@@ -55,11 +49,8 @@ impl ClusterClock {
         // The members are unknown before the first map.
         if map.index.0 > 0 {
             let others = map.nodes.iter().filter(|node| node.is_member() && node.id != own);
-            // A member of minor version 0 cannot report its clock, so it does not count even while
-            // it is down.
-            let reports =
-                |node: &&Node| meta.minor_of(node.id).is_none_or(|minor| minor >= ReadClock::MINOR);
-            let others: Vec<_> = others.filter(reports).map(|node| node.id).collect();
+
+            let others: Vec<_> = others.map(|node| node.id).collect();
             self.judge_by(&others);
             // A map from before this node joined may lack other members too.
             if map.node(own).is_some() {
@@ -72,26 +63,20 @@ impl ClusterClock {
     async fn read(&self, connection: &Connection, timeout: Duration) {
         let asked_ns = self.own.steady_ns();
         let deadline = Instant::now() + timeout;
-        let answer = if connection.welcome().minor >= ReadTimes::MINOR {
-            let answer = connection.request(&ReadTimes {}, Bytes::new(), deadline).await;
-            let answer = answer
-                .inspect(|(reply, _)| self.floor.record_member_floor(connection.node(), reply));
-            answer.map(|(reply, _)| (reply.clock.wall_ns, reply.trusted_ns))
-        } else {
-            let answer = connection.request(&ReadClock {}, Bytes::new(), deadline).await;
-            answer.map(|(reply, _)| (reply.wall_ns, 0))
-        };
+        let answer = connection.request(&ReadTimes {}, Bytes::new(), deadline).await;
         // Without an answer, the last reading stays in use.
-        let Ok((wall_ns, trusted_ns)) = answer else { return };
+        let Ok((reply, _)) = answer else { return };
+        self.floor.record_member_floor(connection.node(), &reply);
+
         let error_ns = self.own.steady_ns().saturating_sub(asked_ns) / 2;
         let at_ns = asked_ns + error_ns;
         let reading = ClockReading {
-            wall_ns,
-            trusted_ns,
+            wall_ns: reply.clock.wall_ns,
+            trusted_ns: reply.trusted_ns,
             at_ns,
             error_ns,
             connection: connection.stable_id(),
         };
-        self.record(connection.node(), PeerClock::Clock(reading));
+        self.record(connection.node(), reading);
     }
 }

@@ -45,15 +45,12 @@ struct FloorState {
     reached_by_member: BTreeMap<NodeId, Version>,
     /// The other members, once this node knows them.
     others: Option<Vec<NodeId>>,
-    /// Whether all members support floors. A member of an earlier release would refuse the versions
-    /// that follow the floor.
-    may_begin: bool,
 }
 
 impl FloorState {
-    /// Raises an existing floor. A first floor is set only once all members support floors.
+    /// Raises an existing floor. A first floor is set only once the members are known.
     fn raise(&mut self, to_ns: u64) {
-        if self.may_begin || self.floor_ns > 0 {
+        if self.others.is_some() || self.floor_ns > 0 {
             self.floor_ns = self.floor_ns.max(to_ns.min(HIGHEST_NS));
         }
     }
@@ -108,11 +105,9 @@ impl VersionFloor {
         self.state().reached
     }
 
-    /// Whether enough members have reported to know the floor. In a cluster with members of an
-    /// earlier release, which report no floor, there is nothing to wait for.
+    /// Whether enough members have reported to know the floor.
     pub(crate) fn is_known(&self) -> bool {
-        let state = self.state();
-        state.reached_by_majority().is_some() || (state.others.is_some() && !state.may_begin)
+        self.state().reached_by_majority().is_some()
     }
 
     /// Raises the floor, as an admin or the metadata requires.
@@ -138,12 +133,12 @@ impl VersionFloor {
         state.follow_majority();
     }
 
-    /// Sets the other members, and whether all of them support floors.
-    pub(crate) fn judge_by(&self, others: Vec<NodeId>, may_begin: bool) {
+    /// Sets the other members.
+    pub(crate) fn judge_by(&self, others: Vec<NodeId>) {
         let mut state = self.state();
         state.reached_by_member.retain(|node, _| others.contains(node));
         state.others = Some(others);
-        state.may_begin = may_begin;
+
         state.follow_majority();
     }
 }

@@ -47,7 +47,7 @@ fn clocks() -> (Arc<Hands>, ClusterClock) {
 fn tell(clocks: &ClusterClock, node: u64, wall_ns: u64) {
     let at_ns = clocks.own.steady_ns();
     let reading = ClockReading { wall_ns, trusted_ns: 0, at_ns, error_ns: 0, connection: 1 };
-    clocks.record(NodeId(node), PeerClock::Clock(reading));
+    clocks.record(NodeId(node), reading);
 }
 
 const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
@@ -95,16 +95,6 @@ fn without_a_median_nothing_is_over_and_people_are_told_after_a_while() {
     clocks.judge_by(&OTHERS);
     assert_eq!(clocks.earliest(), Some(NOW + STARTUP_GRACE_NS + DAY));
     assert!(clocks.problems("n1", TOLERANCE).is_empty());
-}
-
-#[test]
-fn members_that_tell_no_clock_are_not_counted() {
-    let (_, clocks) = clocks();
-    for node in &OTHERS {
-        clocks.record(*node, PeerClock::Unsupported);
-    }
-    clocks.judge_by(&OTHERS);
-    assert_eq!((clocks.earliest(), clocks.latest()), (Some(NOW), NOW), "this node's own");
 }
 
 #[test]

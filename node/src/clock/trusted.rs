@@ -11,7 +11,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::cold::ColdSort;
 use quorate_transport::env::Clock;
 
-use super::{ClusterClock, PeerClock, format_span, trust::TrustedTimeState};
+use super::{ClusterClock, format_span, trust::TrustedTimeState};
 use crate::{
     data::{DataDir, DataError},
     meta::Meta,
@@ -190,13 +190,11 @@ impl ClusterClock {
     /// The trusted times that other members have reported, ascending, and extrapolated to `now_ns`
     /// of the steady clock.
     fn trusted_by_peers(&self, now_ns: u64) -> Vec<u64> {
-        let time = |peer: &PeerClock| match peer {
-            PeerClock::Clock(reading) if reading.trusted_ns > 0 => {
-                Some(reading.trusted_ns.saturating_add(now_ns.saturating_sub(reading.at_ns)))
-            }
-            _ => None,
-        };
-        let mut reported: Vec<_> = self.readings.locked().values().filter_map(time).collect();
+        let readings = self.readings.locked();
+        let trusting = readings.values().filter(|reading| reading.trusted_ns > 0);
+        let mut reported: Vec<_> = trusting
+            .map(|reading| reading.trusted_ns.saturating_add(now_ns.saturating_sub(reading.at_ns)))
+            .collect();
         reported.cold_sort();
         reported
     }

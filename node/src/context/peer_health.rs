@@ -16,7 +16,7 @@ use bytes::Bytes;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::NodeId,
-    message::{ReadVitals, Status, Vitals},
+    message::{ReadVitals, Vitals},
 };
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep};
@@ -175,14 +175,7 @@ async fn probe(health: PeerHealth, connection: Arc<Connection>) {
     }
 }
 
-/// Reads a member's vitals. A member of an earlier release measures no latencies, so it counts as
-/// healthy unless its journal has failed.
+/// Reads a member's vitals.
 async fn vitals_over(connection: &Connection, deadline: Instant) -> Option<Vitals> {
-    if connection.welcome().minor >= ReadVitals::MINOR {
-        return Some(connection.request(&ReadVitals {}, Bytes::new(), deadline).await.ok()?.0);
-    }
-    let (status, _) = connection.request(&Status {}, Bytes::new(), deadline).await.ok()?;
-    let meta_index = status.meta_index;
-    let is_withdrawn = status.poisoned;
-    Some(Vitals { meta_index, is_withdrawn, ..Vitals::default() })
+    Some(connection.request(&ReadVitals {}, Bytes::new(), deadline).await.ok()?.0)
 }

@@ -12,11 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use quorate_protocol::{
-    hlc::MAX_CLOCK_SKEW_NS,
-    id::{NodeId, Version},
-    message::ReadTimes,
-};
+use quorate_protocol::{hlc::MAX_CLOCK_SKEW_NS, id::Version, message::ReadTimes};
 use tokio::time::{Instant, timeout_at};
 
 use super::NodeContext;
@@ -77,9 +73,8 @@ impl NodeContext {
         }
         let others: Vec<_> =
             map.active_nodes().map(|node| node.id).filter(|id| *id != self.node).collect();
-        let knows_floors = |node: &NodeId| self.meta.minor_of(*node) >= Some(ReadTimes::MINOR);
-        let may_begin = others.iter().all(knows_floors);
-        self.clocks.floor.judge_by(others, may_begin);
+
+        self.clocks.floor.judge_by(others);
         // Keep the version of the newest deletion reachable for clients. Otherwise the deletion
         // would cover every later write.
         self.clocks.floor.raise(map.deleted_version().0.saturating_sub(self.usual_skew_ns()));
@@ -108,14 +103,12 @@ impl NodeContext {
         let mut asked = FuturesUnordered::new();
         self.judge_floor();
         for connection in self.pool.up() {
-            if connection.welcome().minor >= ReadTimes::MINOR {
-                asked.push(async move {
-                    let answer = connection.request(&ReadTimes {}, Bytes::new(), deadline).await;
-                    if let Ok((reply, _)) = answer {
-                        self.clocks.floor.record_member_floor(connection.node(), &reply);
-                    }
-                });
-            }
+            asked.push(async move {
+                let answer = connection.request(&ReadTimes {}, Bytes::new(), deadline).await;
+                if let Ok((reply, _)) = answer {
+                    self.clocks.floor.record_member_floor(connection.node(), &reply);
+                }
+            });
         }
 
         while version > self.highest_credible() {

@@ -10,7 +10,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{
-    hello::INTRODUCED,
     id::{NodeId, ShardId},
     message::{Contact, Contacted, Extent, Place},
 };
@@ -104,12 +103,12 @@ pub(crate) async fn send_final_contact(membership: &ClusterMembership) {
     asked.join_all().await;
 }
 
-/// One connection to each member that supports `Contact`.
+/// One connection to each member .
 fn members(cx: &NodeContext) -> Vec<Arc<Connection>> {
     let mut members: BTreeMap<NodeId, Arc<Connection>> = BTreeMap::new();
     for connection in cx.pool.up() {
         let node = connection.node();
-        if connection.welcome().minor >= INTRODUCED && node != cx.node && node != NodeId(0) {
+        if node != cx.node && node != NodeId(0) {
             members.entry(node).or_insert(connection);
         }
     }

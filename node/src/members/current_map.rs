@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
     id::NodeId,
-    message::{Failure, MetaLog, MetaLogEnd, MetaSync, Status},
+    message::{Failure, MetaLog, MetaLogEnd},
 };
 use quorate_transport::{connection::Connection, pool::PeerState};
 use tokio::{
@@ -140,16 +140,6 @@ async fn request_log_end(
     if !pause.is_zero() {
         sleep(pause).await;
     }
-    if connection.welcome().minor >= MetaSync::MINOR {
-        let answer = connection.request(&MetaLog {}, Bytes::new(), deadline).await;
-        return (node, answer.ok().map(|(end, _)| end));
-    }
-    // A node of an earlier release reports both numbers in its status. They are 0 until its
-    // metadata store has started.
-    let status = connection.request(&Status {}, Bytes::new(), deadline).await;
-    let end = status.ok().filter(|(status, _)| status.log_index > 0).map(|(status, _)| {
-        let applied = status.applied_index.max(status.meta_index.0);
-        MetaLogEnd { last: status.log_index.max(applied), applied }
-    });
-    (node, end)
+    let answer = connection.request(&MetaLog {}, Bytes::new(), deadline).await;
+    (node, answer.ok().map(|(end, _)| end))
 }

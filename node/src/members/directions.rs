@@ -39,10 +39,7 @@ pub(crate) async fn check_dialable(cx: &NodeContext, peer: &Peer) -> Result<(), 
     }
     let mut linked: Vec<_> = cx.pool.peers().iter().map(PeerHandle::node).collect();
     linked.retain(|node| cx.is_up(*node) && cx.links.incoming_for(*node).is_some());
-    // A member of an earlier release cannot relay its messages through the member that reaches it.
-    let is_needed =
-        peer.minor < Relay::MINOR && linked.iter().any(|relay| cx.links.reaches(*relay, peer.node));
-    if is_needed || !is_majority_with(cx, linked) {
+    if !is_majority_with(cx, linked) {
         return Ok(());
     }
     // The refusal is delayed, because the sender retries at once.

@@ -19,7 +19,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::{Close, Code},
     id::NodeId,
-    message::{DialBack, DialledBack, Failure, Notice, Probe, Probed, Relay, Unreached},
+    message::{DialBack, DialledBack, Failure, Notice, Probe, Probed, Unreached},
 };
 use quorate_transport::{
     connection::{ConnectError, Dialer, RequestError},
@@ -104,9 +104,7 @@ impl ClusterMembership {
         let failed = |code, why: &str| self.cx.failure(code, format!("node {name}: {why}"));
         let connection = self.cx.connection(request.from).filter(|_| !request.forwarded);
         let connection = connection.ok_or_else(|| failed(Code::Unavailable, "it is down"))?;
-        if connection.welcome().minor < Relay::MINOR {
-            return Err(failed(Code::Unsupported, "it runs an earlier version"));
-        }
+
         let request = Probe { forwarded: true, ..request };
         match connection.exchange(&request, Bytes::new(), deadline, 0).await {
             Ok((probed, _)) => Ok(probed),

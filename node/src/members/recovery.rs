@@ -38,8 +38,6 @@ use crate::{
     notice::notice,
 };
 
-/// The first minor version in which nodes report the end of their metadata log.
-const MIN_MINOR: u16 = 1;
 /// The longest deadline, in milliseconds.
 const MAX_DEADLINE_MS: u32 = 60_000;
 /// How long a candidate may take to report the voters.
@@ -219,9 +217,7 @@ async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> RaftL
 /// The state of the log at the other end of a connection, or the reason why it is unknown.
 pub(super) async fn standing_of(connection: &Arc<Connection>, deadline: Instant) -> RaftLogReport {
     let node = connection.node();
-    if connection.welcome().minor < MIN_MINOR {
-        return cannot_report(node, "it runs an earlier version: upgrade it first");
-    }
+
     let left = deadline.saturating_duration_since(Instant::now());
     let deadline_ms = u32::try_from(left.as_millis()).unwrap_or(MAX_DEADLINE_MS);
     let request = Recover { deadline_ms, step: RecoverStep::Tell };

@@ -10,21 +10,10 @@ use quorate_protocol::{
     map::{ClusterMap, Group, Shard},
 };
 
-use crate::context::NodeContext;
-
-/// From this minor version on, a node moves the points and hints that it holds after the end of a
-/// group.
-const STRAYS_MINOR: u16 = 4;
-
 /// Returns one of the `silent` members whose answer is needed to end the group, if there is one.
-pub(crate) fn needed_to_end(
-    cx: &NodeContext,
-    map: &ClusterMap,
-    group: &Group,
-    silent: &[NodeId],
-) -> Option<NodeId> {
+pub(crate) fn needed_to_end(map: &ClusterMap, group: &Group, silent: &[NodeId]) -> Option<NodeId> {
     let mut owners = group.shards.iter().flat_map(|shard| &shard.owners);
-    if !owners.any(|owner| map.is_nearly_full(*owner)) || !cx.meta.all_speak(map, STRAYS_MINOR) {
+    if !owners.any(|owner| map.is_nearly_full(*owner)) {
         return silent.iter().copied().min();
     }
     let needed = |shard: &Shard| {

@@ -9,8 +9,6 @@
 use bytes::Bytes;
 use quorate_protocol::frame::MAX_FRAME;
 
-/// The first minor version in which a pull may ask for compression.
-pub(super) const MINOR: u16 = 2;
 const EMPTY_KEY: &[u8] = &[0; 4];
 /// Entries of this size consist mostly of values that are already compressed.
 const INCOMPRESSIBLE_ENTRY_BYTES: usize = 4 << 10;

@@ -140,11 +140,7 @@ impl SourceReplica<'_> {
 
         let deadline = Instant::now() + IDLE_TIMEOUT;
         // The appended `true` asks for compressed frames.
-        let mut stream = if self.connection.welcome().minor >= compressed::MINOR {
-            self.connection.open_stream_with(&request, &true, deadline).await?
-        } else {
-            self.connection.open_stream(&request, Bytes::new(), deadline).await?
-        };
+        let mut stream = self.connection.open_stream_with(&request, &true, deadline).await?;
 
         let mut bytes = 0;
         let mut end = PageEnd::Series;

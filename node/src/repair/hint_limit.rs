@@ -26,9 +26,6 @@ use crate::{
     replica::hint_admission::HintAdmission,
 };
 
-/// The minor version from which holders report their queues, and readers and repairs say whether
-/// they can wait.
-pub(crate) const MINOR: u16 = 6;
 /// A delivery counts as stopped when its next message is this much later than the rate limit
 /// explains.
 const DELIVERY_GRACE: Duration = Duration::from_secs(5);

@@ -304,8 +304,7 @@ async fn repair_until_agreed(
                 return MarkAttemptOutcome::Postponed;
             }
             Err(why) => {
-                // An owner of an earlier version cannot be asked, and relies on hints.
-                waits |= owner == mark.owner && can_repair(&repairs.cx, owner);
+                waits |= owner == mark.owner;
                 tracing::debug!(shard = %mark.shard, %owner, %why, "cannot repair a replica");
             }
         }
@@ -322,13 +321,6 @@ fn is_busy(error: &ReconcileError) -> bool {
         ReconcileError::There(error) => error.code() == Code::Busy,
         _ => false,
     }
-}
-
-/// Whether an owner runs a version that repairs its copy when it is asked to.
-fn can_repair(cx: &NodeContext, owner: NodeId) -> bool {
-    let connection = cx.connection(owner);
-    owner == cx.node
-        || connection.is_none_or(|connection| connection.welcome().minor >= message::Repair::MINOR)
 }
 
 /// Whether all owners of a marked shard have the same digest for the marked times.

@@ -14,7 +14,7 @@ use quorate_protocol::{
     frame::MAX_PAYLOAD,
     hash::Slice,
     id::{NodeId, ShardId},
-    message::{DescribeImage, Ingest, Repaired, Spanned},
+    message::{Ingest, Repaired, Spanned},
     rows::cut::Size,
 };
 use quorate_transport::image::exchange_patiently;
@@ -26,7 +26,7 @@ use super::{
     narrow::{RegionGrid, ShardRegion},
     reconcile::{ReconcileError, ask, digests},
 };
-use crate::shard::{BUNDLES_MINOR, ScanError, ScanFilter, ScanItem, SeriesRows};
+use crate::shard::{ScanError, ScanFilter, ScanItem, SeriesRows};
 
 /// How long an owner may take for a frame of rows, including its wait for a permit.
 const INGEST_TIMEOUT: Duration = Duration::from_secs(300);
@@ -50,12 +50,7 @@ pub(crate) async fn before_leaving(repairs: &Arc<RepairService>) {
             for owner in
                 place.owners.iter().filter(|owner| !snapshot.map.is_lacking(shard, **owner))
             {
-                // An owner of an earlier version never takes rows in this way, so it is not asked
-                // again.
-                is_taken |= matches!(
-                    push_missing(repairs, shard, *owner).await,
-                    Ok(()) | Err(ReconcileError::Old)
-                );
+                is_taken |= push_missing(repairs, shard, *owner).await.is_ok();
             }
             if !is_taken {
                 left.push(shard);
@@ -91,9 +86,6 @@ pub(super) async fn push_missing(
 
     let progress = watch::Sender::new(Repaired::default());
     let target = SourceReplica::reach(repairs, owner, shard, &progress).await?;
-    if target.connection.welcome().minor < DescribeImage::MINOR {
-        return Err(ReconcileError::Old);
-    }
 
     // The owner's later writes are left out, because they cannot be in this copy.
     let up_to = repairs.shards.highest_version();
@@ -127,8 +119,8 @@ async fn send(target: &SourceReplica<'_>, region: ShardRegion) -> Result<(), Rec
     let ShardRegion { from, to, slice } = region;
     let SourceReplica { repairs, shard, .. } = *target;
     let failed = |error: ScanError| ReconcileError::Here(repairs.replicas.scan_failure(&error));
-    let takes_bundles = target.connection.welcome().minor >= BUNDLES_MINOR;
-    let filter = ScanFilter { from, to, slice, takes_bundles, ..ScanFilter::default() };
+
+    let filter = ScanFilter { from, to, slice, takes_bundles: true, ..ScanFilter::default() };
     let scan = repairs.shards.repair_scan(shard, filter).await;
     let mut scan = scan.map_err(|error| failed(error.into()))?;
 

@@ -19,7 +19,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::{Buf, Bytes};
 use quorate_protocol::{
     id::{NodeId, ShardId, Version},
-    message::{Compare, Compared, Failure, Repaired, Span, Spanned},
+    message::{Compare, Compared, Failure, Repaired, Span},
     rows::BlockError,
 };
 use quorate_transport::connection::RequestError;
@@ -55,8 +55,7 @@ pub(super) enum ReconcileError {
     Sick,
     #[error("the repair waits for hints whose delivery is rate-limited")]
     Postponed,
-    #[error("its version is too old for comparing replicas; upgrade it")]
-    Old,
+
     #[error("{0}")]
     There(#[from] RequestError),
     #[error("its response ended prematurely")]
@@ -99,7 +98,7 @@ pub(super) async fn reconcile(
 }
 
 impl<'a> SourceReplica<'a> {
-    /// Prepares another owner as a source of rows: checks its connection and version, and asks for
+    /// Prepares another owner as a source of rows: checks its connection, and asks for
     /// the time range that its copy covers.
     pub(super) async fn reach(
         repairs: &'a Arc<RepairService>,
@@ -109,17 +108,10 @@ impl<'a> SourceReplica<'a> {
     ) -> Result<Self, ReconcileError> {
         let connection = repairs.cx.connection(owner);
         let connection = connection.ok_or(ReconcileError::Down)?;
-        let span = match connection.welcome().minor {
-            minor if minor < Compare::MINOR => return Err(ReconcileError::Old),
-            minor if minor < Span::MINOR => Spanned::UNKNOWN,
-            _ => {
-                let request = Span { shard, meta_index: repairs.cx.routing.index() };
-                let span =
-                    connection.request(&request, Bytes::new(), Instant::now() + IDLE_TIMEOUT);
-                let span = repairs.cx.unless_peer_is(PeerCondition::Hung, owner, span).await;
-                span.ok_or(ReconcileError::Sick)??.0
-            }
-        };
+        let request = Span { shard, meta_index: repairs.cx.routing.index() };
+        let span = connection.request(&request, Bytes::new(), Instant::now() + IDLE_TIMEOUT);
+        let span = repairs.cx.unless_peer_is(PeerCondition::Hung, owner, span).await;
+        let (span, _) = span.ok_or(ReconcileError::Sick)??;
         let page_bytes = repairs.cx.config.shard.repair_page_bytes();
         Ok(Self {
             repairs,

@@ -1,7 +1,7 @@
 //! Registers a field in a policy on behalf of a sender that knows only the database's shared list
 //! of fields.
 //!
-//! Such senders are the clients before minor 4, every client while a policy has an inventory under
+//! Such senders are minimal clients, every client while a policy has an inventory under
 //! way, and old hints and rows.
 //!
 //! Invariant: a value is stored only once its policy lists its field, under the id that the value

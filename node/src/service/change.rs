@@ -17,7 +17,7 @@ use quorate_protocol::{
     change::{Change, NewField, Outcome},
     code::Code,
     id::NodeId,
-    message::{Failure, Join, Joined, MakeWish, Propose, Proposed, Repair},
+    message::{Failure, Join, Joined, Propose, Proposed},
     name,
     point::key::check_new_field,
     restore::RestoreStep,
@@ -29,15 +29,12 @@ use crate::{
     context::NodeContext,
     leaving,
     members::duplicates,
-    meta::{MetaError, SCHEMAS_MINOR, revoked_by},
+    meta::{MetaError, revoked_by},
     proposals::{self, name_limits},
     repair::rebuild,
     session::Peer,
 };
 
-/// From this minor version on, a client relies on the node to copy the rows of a leaving member to
-/// the other owners.
-const SPREAD_MINOR: u16 = 3;
 /// How long a new policy waits for the newest map.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -109,8 +106,12 @@ impl NodeServices {
 
         let deadline = deadline(request.deadline_ms);
         let checked = match change {
-            Change::LeaveNode { node } => self.check_leave(asker, &request, node).await,
-            _ => self.check_earlier_runner(&change).map_err(|why| (Code::AlreadyExists, why)),
+            Change::LeaveNode { node } => self.check_leave(&request, node).await,
+            Change::Run { .. } => Err((
+                Code::AlreadyExists,
+                "a gateway must keep its turn with Checkpoint".to_owned(),
+            )),
+            _ => Ok(()),
         };
         if let Err((code, detail)) = checked {
             // Answer with a refusal, because a client would retry a failure on the next node, which
@@ -120,35 +121,23 @@ impl NodeServices {
             return Ok((Proposed { index: news.index, outcome }, news.joined()));
         }
 
-        // A node of an earlier release forwards a revocation without this step.
         self.lock_before(&change, deadline).await?;
         if !request.forwarded {
             self.keep_copies_before(&change).await?;
-        }
-        if !request.forwarded || asker.minor < SCHEMAS_MINOR {
+
             self.allow_names_before(&change).await?;
             self.separate_schemas_before(&change, deadline).await?;
         }
 
-        // The leaving node may be the last one that cannot apply `KeepCopies`, so that step is
-        // repeated afterwards. If this node itself leaves, it may never get the map that says so,
-        // and must not wait for it.
-        let other_leaves = matches!(change, Change::LeaveNode { node } | Change::Leave { node } if node != self.cx.node);
-        let is_mixed = !self.cx.meta.all_speak(&self.cx.meta.map(), MakeWish::MINOR);
-        let leave = (other_leaves && is_mixed && !request.forwarded).then(|| change.clone());
         let change = self.with_query_version(change);
         let (mut proposed, forwarded) =
             name_limits::submit_raising_limits(&self.cx, request, change, deadline).await?;
-        if let (Some(leave), Outcome::Done) = (leave, &proposed.outcome) {
-            let _ = self.cx.meta.wait_for(proposed.index, deadline).await;
-            let _ = self.keep_copies_before(&leave).await;
-        }
 
-        // A client with grants may not see the whole map, and one of an earlier release cannot read
+        // A client with grants may not see the whole map, and a minimal one cannot read
         // all of it.
         let is_limited = (!asker.identity.permits(Role::Admin)
             && !self.cx.meta.map().grants.is_empty())
-            || (asker.minor < SCHEMAS_MINOR && self.cx.meta.level() >= SCHEMAS_MINOR);
+            || asker.is_minimal();
         let updates = match forwarded {
             Some(updates) if !is_limited => updates,
             // The leader's updates were made for this node. They may contain more than the client
@@ -186,18 +175,8 @@ impl NodeServices {
     }
 
     /// Refuses to let a running node leave until other owners have the rows that only it has.
-    async fn check_leave(
-        &self,
-        asker: &Peer,
-        request: &Propose,
-        node: NodeId,
-    ) -> Result<(), (Code, String)> {
-        // Earlier releases of the command do the copying themselves, and send `LeaveNode` even with
-        // `--yes`. Members of minor version 0 cannot pull rows, so the command does the copying
-        // while one of them runs.
-        let connections = self.cx.pool.up();
-        let can_spread = connections.iter().all(|peer| peer.welcome().minor >= Repair::MINOR);
-        if request.forwarded || asker.minor < SPREAD_MINOR || !can_spread {
+    async fn check_leave(&self, request: &Propose, node: NodeId) -> Result<(), (Code, String)> {
+        if request.forwarded {
             return Ok(());
         }
         // The other half of the time is for the proposal.
@@ -205,12 +184,7 @@ impl NodeServices {
     }
 
     /// Adds the node with this name to the map; the leader makes it a member afterwards.
-    pub(crate) async fn join(
-        &self,
-        name: String,
-        minor: u16,
-        request: Join,
-    ) -> Result<Joined, Failure> {
+    pub(crate) async fn join(&self, name: String, request: Join) -> Result<Joined, Failure> {
         let deadline = deadline(request.deadline_ms);
         self.membership.joiners.asks(request.forwarded_for.as_ref().unwrap_or(&name));
         let asker = request.forwarded_for.clone().unwrap_or(name.clone());
@@ -234,8 +208,7 @@ impl NodeServices {
             None => Change::AddNode { name: asker, addr, zone, instance },
         };
 
-        // A joining node of an earlier release could not apply `KeepCopies`.
-        if request.forwarded_for.is_none() && minor >= MakeWish::MINOR {
+        if request.forwarded_for.is_none() {
             self.keep_copies_before(&change).await?;
         }
         self.cx.check_author()?;
@@ -383,13 +356,7 @@ impl NodeServices {
         else {
             return Ok(());
         };
-        if !self.cx.meta.all_speak(&map, SCHEMAS_MINOR) {
-            return Ok(());
-        }
-        match rebuild::propose(&self.cx, Change::SeparateSchemas { database: known.id }).await {
-            Err(failure) if failure.code != Code::Unsupported => Err(failure),
-            _ => Ok(()),
-        }
+        rebuild::propose(&self.cx, Change::SeparateSchemas { database: known.id }).await.map(drop)
     }
 }
 

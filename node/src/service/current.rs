@@ -39,8 +39,8 @@ impl NodeServices {
             return;
         }
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        if peer.minor < MetaSync::MINOR {
-            // A client of an earlier release reads with any map that it gets, so give members that
+        if peer.is_minimal() {
+            // A minimal client reads with any map that it gets, so give members that
             // are down time to come back.
             while self.membership.catch_up(deadline).await.is_err() && Instant::now() < deadline {
                 self.cx.pool.nudge_all();

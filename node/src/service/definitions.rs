@@ -19,7 +19,6 @@ use quorate_protocol::{
     code::Code,
     definition::{Definition, DefinitionKey, Edit, HashKind, PasswordHash, Runs, User},
     grant::Access,
-    growth,
     map::ClusterMap,
     message::{
         CheckPassword, DefinitionList, Failure, ListDefinitions, Notice, PasswordChecked, RaftRole,
@@ -53,12 +52,11 @@ impl NodeServices {
         // not change the index. So the snapshot's progress may be stale, and the newest map is used
         // instead.
         let map = self.map_with_renewals();
-        let mut list: Vec<_> = map
+        let list: Vec<_> = map
             .definitions
             .iter()
             .filter_map(|definition| visible(&map, definition, &peer.identity))
             .collect();
-        list.retain(|definition| peer.minor >= growth::MINOR || !definition.is_growth());
 
         let mut runs = Runs::clone(&map.runs);
         runs.progress.retain(|progress| {
@@ -78,26 +76,17 @@ impl NodeServices {
         Ok((answer, if edition == request.edition { runs } else { [runs, list].concat().into() }))
     }
 
-    /// Adds the current write version to a change that creates or restores continuous queries. That
-    /// needs a newer kind of command, so the change stays as it is unless all members can apply
-    /// that command.
+    /// Adds the current write version to a change that creates or restores continuous queries.
     pub(super) fn with_query_version(&self, change: Change) -> Change {
-        let newer = match &change {
+        match change {
             Change::Define { edit: edit @ Edit::CreateQuery { .. } } => {
-                Change::DefineAt { edit: edit.clone(), version: self.cx.version_now() }
+                Change::DefineAt { edit, version: self.cx.version_now() }
             }
-            Change::RestoreQueryStates { states } => Change::RestoreQueryStatesAt {
-                states: states.clone(),
-                version: self.cx.version_now(),
-            },
-            _ => return change,
-        };
-        // The new command needs a newer protocol version. Until the Raft log has a command of that
-        // version, only the leader knows whether it would accept one. So until then, any other node
-        // keeps the old command.
-        let meta = &self.cx.meta;
-        let knows = meta.role() == RaftRole::Leader || meta.level() >= newer.minor();
-        if knows && meta.all_speak(&meta.map(), newer.minor()) { newer } else { change }
+            Change::RestoreQueryStates { states } => {
+                Change::RestoreQueryStatesAt { states, version: self.cx.version_now() }
+            }
+            other => other,
+        }
     }
 
     /// Compares a password with that of a user.

@@ -26,9 +26,7 @@ use quorate_protocol::{
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{NodeServices, grants::allows};
-use crate::{
-    meta::MetaError, repair::rebuild, routing::quorums::meets_every_quorum, session::Peer,
-};
+use crate::{repair::rebuild, routing::quorums::meets_every_quorum, session::Peer};
 
 /// The longest time that a deletion may take.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
@@ -75,8 +73,6 @@ impl NodeServices {
         request: &DeletionRequest,
         deadline: Instant,
     ) -> Result<Version, Failure> {
-        self.check_all_speak(map, request.minor())?;
-
         // A client's spool may hold batches of any version up to now, which no node has seen.
         let now = self.cx.version_now();
         let limit = deadline.min(Instant::now() + ANSWER_TIMEOUT);
@@ -102,19 +98,6 @@ impl NodeServices {
             return Err(self.cx.failure(Code::Unavailable, detail));
         }
         Ok(highest)
-    }
-
-    /// Refuses a request while a member that is up runs a version that does not know it.
-    pub(super) fn check_all_speak(&self, map: &ClusterMap, minor: u16) -> Result<(), Failure> {
-        let is_earlier = |node| {
-            self.cx.connection(node).is_some_and(|connection| connection.welcome().minor < minor)
-        };
-        let earlier = map.active_nodes().filter(|node| is_earlier(node.id));
-        let nodes = earlier.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
-        if nodes.is_empty() {
-            return Ok(());
-        }
-        Err(self.cx.meta_failure(&MetaError::Earlier { nodes }))
     }
 
     /// The highest version that a member has accepted, or `None` if it is silent or that version is
@@ -233,9 +216,6 @@ impl NodeServices {
             }
         }
 
-        if peer.minor < DeletionRequest::POLICY_DROP_MINOR {
-            return Ok((DropList {}, self.cx.encoded(&names)?));
-        }
         Ok((DropList {}, self.cx.encoded(&(names, in_policies))?))
     }
 }

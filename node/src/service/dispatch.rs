@@ -204,13 +204,6 @@ pub(super) async fn dispatch(
             let is_outsider = peer.node == NodeId(0);
             let minor = peer.minor;
             answer!(Join, |body| async move {
-                if is_outsider && work.cx.is_too_old(minor) {
-                    let detail = format!(
-                        "the node speaks protocol 1.{minor}, which is too old for this cluster: \
-                         install the version that the members run"
-                    );
-                    return Err(work.cx.failure(Code::Unsupported, detail));
-                }
                 let level = work.cx.meta.level();
                 if minor < level {
                     let detail = format!(
@@ -226,7 +219,7 @@ pub(super) async fn dispatch(
                 }
                 let action = describe::join(&work.cx.meta.map(), &name, &body);
                 let entry = AuditEntry::begin(peer, action);
-                Ok((entry.end(work.join(name, minor, body).await)?, Bytes::new()))
+                Ok((entry.end(work.join(name, body).await)?, Bytes::new()))
             })
         }
         Verify::OP => {
@@ -275,9 +268,9 @@ pub(super) async fn dispatch(
         Span::OP => {
             answer!(Span, |body| async move { Ok((work.replicas.span(body).await?, Bytes::new())) })
         }
-        MetaExport::OP => answer!(MetaExport, |body| work.meta_export(body, peer.minor)),
+        MetaExport::OP => answer!(MetaExport, |body| work.meta_export(body)),
         DescribeImage::OP => answer!(DescribeImage, |body| {
-            work.repairs.on_behalf_of(peer.node, body.shard, work.describe_image(body, peer.minor))
+            work.repairs.on_behalf_of(peer.node, body.shard, work.describe_image(body))
         }),
         BeginUpload::OP => answer!(BeginUpload, |body| work.begin_upload(body)),
         WriteImage::OP => answer!(WriteImage, |body| work.write_image(body, payload)),

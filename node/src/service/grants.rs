@@ -16,11 +16,12 @@ use quorate_protocol::{
     code::Code,
     frame::{Frame, FrameError, Message},
     grant::Access,
+    hello::OLDEST_MINOR,
     id::{DatabaseId, MetaIndex, PolicyId, ShardId},
     map::ClusterMap,
     message::{
-        Aggregate, Digest, Failure, Follow, Gather, GrantList, Grants, List, ListUnion, Mark,
-        Measure, Propose, Recheck, Scan, Select, Write,
+        Aggregate, Digest, Failure, Follow, Gather, GrantList, Grants, HintFate, List, ListUnion,
+        Mark, Measure, MetaGet, MetaSync, MetaWatch, Ping, Propose, Recheck, Scan, Select, Write,
     },
     shell,
 };
@@ -28,13 +29,24 @@ use quorate_protocol::{
 use super::NodeServices;
 use crate::{
     disk_watch::Call,
-    meta::{News, SCHEMAS_MINOR, limits, visible},
+    meta::{News, limits, visible},
     routing::RoutingSnapshot,
     session::{Denied, Grant, Peer, Rule, Who, count_denied, rule},
 };
 
-/// The message with which a client before minor version 4 is refused.
-pub(super) const OTHER_TYPES: &str = "a field has another type in this retention policy than in another one, which this client's version cannot handle; upgrade it";
+/// The ops that a minimal client may always send.
+const MINIMAL_OPS: [u16; 8] = [
+    Ping::OP,
+    MetaGet::OP,
+    MetaSync::OP,
+    MetaWatch::OP,
+    Propose::OP,
+    Write::OP,
+    Mark::OP,
+    HintFate::OP,
+];
+/// The message with which a minimal client is refused a scan.
+const OTHER_TYPES: &str = "a field has another type in this retention policy than in another one, which this client's version cannot handle; upgrade it";
 
 /// The data that a request touches.
 struct RequestScope {
@@ -114,14 +126,22 @@ impl NodeServices {
         Some(self.cx.failure(Code::Unauthorised, detail))
     }
 
-    /// Refuses a read by a client before minor version 4, if the policy has other field types than
-    /// that client knows.
-    pub(crate) fn refused_by_types(&self, peer: &Peer, request: &Frame) -> Option<Failure> {
-        if peer.minor >= SCHEMAS_MINOR
-            || !matches!(request.op, Scan::OP | Select::OP | Gather::OP | Aggregate::OP)
-        {
+    /// Refuses a minimal client all ops whose answers it could misread, and a scan of a policy that
+    /// has other field types than its map shows.
+    pub(crate) fn refused_to_minimal_client(
+        &self,
+        peer: &Peer,
+        request: &Frame,
+    ) -> Option<Failure> {
+        if !peer.is_minimal() || MINIMAL_OPS.contains(&request.op) {
             return None;
         }
+        if request.op != Scan::OP {
+            let detail =
+                format!("this request needs protocol 1.{OLDEST_MINOR}; upgrade this client");
+            return Some(self.cx.failure(Code::Unsupported, detail));
+        }
+
         let RequestTarget::Shards(shards) = touches(rule(request).ok()?, request).ok()??.target
         else {
             return None;
@@ -137,7 +157,10 @@ impl NodeServices {
 
     /// The updates that bring a peer's map from `after` to the newest map.
     pub(crate) fn map_updates(&self, asker: &Peer, after: MetaIndex) -> News {
-        visible(self.cx.meta.since_for(after, asker.minor), &asker.identity)
+        let meta = &self.cx.meta;
+        let news =
+            if asker.is_minimal() { meta.since_without_schemas(after) } else { meta.since(after) };
+        visible(news, &asker.identity)
     }
 
     /// Lists grants: all of them for an admin, and its own for any other client.

@@ -19,7 +19,6 @@ use bytes::Bytes;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
-    growth,
     id::ShardId,
     message::{
         BeginUpload, DescribeImage, Failure, IMAGE_PIECE, ImageDescribed, ImageInstalled,
@@ -34,13 +33,7 @@ use tokio::{
 };
 
 use super::NodeServices;
-use crate::{
-    context::formats::known_to,
-    meta::{SCHEMAS_MINOR, unfinished_restore},
-    notice::notice,
-    session::ReplySink,
-    shard::Incoming,
-};
+use crate::{meta::unfinished_restore, notice::notice, session::ReplySink, shard::Incoming};
 
 /// The most uploads that hold disk space at once.
 const MAX_UPLOADS: usize = 64;
@@ -98,24 +91,13 @@ impl ImageTransfers {
 type ImageOpResult<R> = Result<(R, Bytes), Failure>;
 
 impl NodeServices {
-    /// Describes the shard's image, if it has one in a format that the peer can read. A format
-    /// after the first is named in the payload.
+    /// Describes the shard's image, if it has one. A format after the first is named in the
+    /// payload.
     pub(super) async fn describe_image(
         &self,
         request: DescribeImage,
-        minor: u16,
     ) -> ImageOpResult<ImageDescribed> {
         self.cx.held(request.shard, request.meta_index).await?;
-        let format = async || {
-            Some(self.shards.format(request.shard).await)
-                .filter(|format| *format <= known_to(minor))
-        };
-        let none = Ok((ImageDescribed { image: None }, Bytes::new()));
-        // This early check only avoids a needless verification. The format is checked again below,
-        // because it may be upgraded meanwhile.
-        if format().await.is_none() {
-            return none;
-        }
 
         let until = Instant::now() + PURGE_WAIT;
         while self.shards.unpurged(request.shard).is_some() && Instant::now() < until {
@@ -124,9 +106,9 @@ impl NodeServices {
 
         let image = self.shards.describe_image(request.shard).await;
         let image = image.map_err(|error| self.replicas.scan_failure(&error))?;
-        match image.and(format().await) {
-            None => none,
-            Some(1) => Ok((ImageDescribed { image }, Bytes::new())),
+        let format = self.shards.format(request.shard).await;
+        match image.map(|_| format) {
+            None | Some(1) => Ok((ImageDescribed { image }, Bytes::new())),
             Some(later) => Ok((ImageDescribed { image }, later.to_le_bytes().to_vec().into())),
         }
     }
@@ -233,25 +215,15 @@ impl NodeServices {
         Ok((Ingested {}, Bytes::new()))
     }
 
-    pub(super) async fn meta_export(
-        &self,
-        request: MetaExport,
-        minor: u16,
-    ) -> ImageOpResult<MetaExported> {
+    pub(super) async fn meta_export(&self, request: MetaExport) -> ImageOpResult<MetaExported> {
         let snapshot = self.cx.snapshot_for(request.meta_index).await;
         snapshot.map_err(|code| self.cx.failure(code, ""))?;
         // The snapshot is replaced only when the map's index changes, which the progress of
         // continuous queries does not do. So use the newest map.
         let map = &self.map_with_renewals();
-        // The backup of an earlier client would lack the ids of those fields, and could not be
-        // restored.
-        if minor < SCHEMAS_MINOR && map.schemas.iter().any(|schema| schema.has_other_types) {
-            return Err(self.cx.failure(Code::Invalid, super::grants::OTHER_TYPES));
-        }
-        let mut metadata = Metadata::of(map).with_query_states(map, self.cx.version_now().0);
-        // A client of an earlier release cannot read the setting that lets groups grow. Its backup
-        // lacks only that setting.
-        metadata.definitions.retain(|definition| minor >= growth::MINOR || !definition.is_growth());
+
+        let metadata = Metadata::of(map).with_query_states(map, self.cx.version_now().0);
+
         let payload = postcard::to_allocvec(&(
             &metadata,
             &map.not_whole,

@@ -30,7 +30,7 @@ impl NodeServices {
         // An older map could lack the node that was added for this wish.
         self.membership.catch_up(deadline).await?;
         let known = self.cx.map_at(self.cx.meta.map().index.max(meta_index)).await?;
-        self.check_all_speak(&known, MakeWish::MINOR)?;
+
         let map =
             meta::with_wish(&known, wish).map_err(|(code, why)| self.cx.failure(code, why))?;
         let loads = self.moves.loads(&map, deadline).await;
@@ -71,27 +71,18 @@ impl NodeServices {
         Ok((MoveList { index }, self.cx.encoded(&plan)?))
     }
 
-    /// Records how many copies each group requires, if a change would make that unknown and every
-    /// member supports the record.
+    /// Records how many copies each group requires, if a change would make that unknown.
     pub(super) async fn keep_copies_before(&self, change: &Change) -> Result<(), Failure> {
         let map = self.cx.meta.map();
         // A first write can create its group between this check and the join. So record the copies
-        // in that case too, unless the record would be the first command that locks earlier
-        // releases out.
+        // in that case too.
         let members = map.active_nodes().count();
         let may_race = matches!(change, Change::AddNode { .. })
-            && self.cx.meta.level() >= MakeWish::MINOR
             && map.policies().any(|policy| policy.replication as usize > members);
-        if map.wishes.copies.is_some()
-            || !(may_race || hides_copies(&map, change))
-            || !self.cx.meta.all_speak(&map, MakeWish::MINOR)
-        {
+        if map.wishes.copies.is_some() || !(may_race || hides_copies(&map, change)) {
             return Ok(());
         }
-        match rebuild::propose(&self.cx, Change::Wish { wish: Wish::KeepCopies }).await {
-            Err(failure) if failure.code != Code::Unsupported => Err(failure),
-            _ => Ok(()),
-        }
+        rebuild::propose(&self.cx, Change::Wish { wish: Wish::KeepCopies }).await.map(drop)
     }
 }
 

@@ -6,7 +6,7 @@
 //! so that the reader turns to another owner. The same applies while this owner may lack rows. If
 //! all read transactions are in use, the answer is `Busy`. A read at quorum is refused if the
 //! reader's map is older than a deletion that affects the read's measurement and time range. A
-//! reader of protocol 1.0 is refused if its map may have other owners.
+//! minimal client is refused if its map may have other owners.
 //!
 //! A shard's *epoch* grows when its owners change. A *seat* is a read's admission to the node's
 //! memory for reads; see `query/stream.rs`.
@@ -94,29 +94,38 @@ impl NodeServices {
         self.membership.is_whole(shard)
     }
 
-    /// Like [`Self::readable`], for a read of a time range that may count towards a quorum. `minor`
-    /// is the reader's minor version.
+    /// Like [`Self::readable`], for a read of a time range that may count towards a quorum.
     async fn readable_in(
         &self,
         shard: ShardId,
         index: MetaIndex,
         scope: ReadScope<'_>,
         epoch: Option<Epoch>,
-        minor: u16,
     ) -> Result<(), Failure> {
         let (_, from, to) = scope;
         let _waiting = self.cx.disk.begin(Call::Admission);
         self.readable_at(shard, index, epoch).await?;
-        // A reader at quorum or all names the epoch. Readers of protocol 1.0 name none at any
-        // level.
-        if epoch.is_some() || minor == 0 {
-            self.anti_entropy.counts_for_quorum(shard, (from, to), minor).await?;
+        // A reader at quorum or all names the epoch.
+        if epoch.is_some() {
+            self.anti_entropy.counts_for_quorum(shard, (from, to), false).await?;
             self.has_same_deletions(shard, index, scope).await?;
         }
-        if minor == 0 {
-            self.has_same_owners(shard, index)?;
-        }
         self.in_epoch(shard, epoch)
+    }
+
+    /// Like [`Self::readable_in`], for a minimal client, which names no epoch at any level.
+    async fn readable_without_epoch(
+        &self,
+        shard: ShardId,
+        index: MetaIndex,
+        scope: ReadScope<'_>,
+    ) -> Result<(), Failure> {
+        let (_, from, to) = scope;
+        let _waiting = self.cx.disk.begin(Call::Admission);
+        self.readable_at(shard, index, None).await?;
+        self.anti_entropy.counts_for_quorum(shard, (from, to), true).await?;
+        self.has_same_deletions(shard, index, scope).await?;
+        self.has_same_owners(shard, index)
     }
 
     /// Waits for the map of a reader of many shards.

@@ -15,11 +15,7 @@ use tokio::{sync::watch, time::sleep};
 
 use super::NodeServices;
 use crate::{
-    repair::{
-        FailedOwners, RepairTask,
-        hint_limit::{self, RepairPacing},
-        rebuild,
-    },
+    repair::{FailedOwners, RepairTask, hint_limit::RepairPacing, rebuild},
     session::{Peer, ReplySink},
 };
 
@@ -37,9 +33,7 @@ impl NodeServices {
         self.cx.owned(request.shard, request.meta_index).await?;
         if peer.node != NodeId(0) {
             self.anti_entropy.hurry_for_co_owner();
-        } else if peer.minor >= hint_limit::MINOR {
-            // Clients of earlier releases send this to report rows that a read has missed. The
-            // comparisons find those anyway.
+        } else {
             self.anti_entropy.lift_throttle(request.shard);
         }
         Ok(Rechecked {})

@@ -9,15 +9,11 @@
 //! Invariants: a node says that a turn has ended only a whole lease after the last renewal that it
 //! has answered. It may have answered one just before it started, so its start counts as a renewal.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
-    change::Change,
     code::Code,
     cold::ColdSort,
     definition::{Progress, Runs},
@@ -25,16 +21,15 @@ use quorate_protocol::{
     map::ClusterMap,
     message::{
         ArrivedTimes, ArrivedTimesList, CheckpointRead, Failure, HandoverRead, KeepTurn,
-        ListArrivedTimes, Notice, RaftRole, ReadCheckpoint, TurnKept,
+        ListArrivedTimes, ReadCheckpoint, TurnKept,
     },
 };
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::NodeServices;
-use crate::{data::DataDir, notice::notice};
+use crate::data::DataDir;
 
-const LEASE_DURATION: Duration = Duration::from_nanos(KeepTurn::LEASE_NS);
 /// The most ranges of one policy in an answer to [`ListArrivedTimes`].
 const MAX_RANGES: usize = 64;
 /// The file that keeps the handover from a clean stop to the next start.
@@ -52,8 +47,6 @@ struct RenewalState {
     progress: Vec<Progress>,
     /// That gateway's handover, and the last synced record when it arrived.
     handover: (Bytes, Sequence),
-    /// When any gateway last used [`KeepTurn`], which earlier versions do not know.
-    last_keep_turn: Option<Instant>,
 }
 
 impl LeaseRenewals {
@@ -75,13 +68,7 @@ impl LeaseRenewals {
 
         let at = Instant::now();
         let handover = (saved, Sequence(0));
-        Self(Mutex::new(RenewalState {
-            runner: 0,
-            at,
-            progress: Vec::new(),
-            handover,
-            last_keep_turn: None,
-        }))
+        Self(Mutex::new(RenewalState { runner: 0, at, progress: Vec::new(), handover }))
     }
 }
 
@@ -134,7 +121,6 @@ impl NodeServices {
         let now_ns = self.cx.clocks.now();
         let mut heard = self.renewals.0.locked();
 
-        let is_in_use = self.cx.meta.all_speak(&map, KeepTurn::MINOR);
         let is_renewed = renewing(&map) == Some(request.runner);
         if is_renewed {
             heard.runner = request.runner;
@@ -142,7 +128,6 @@ impl NodeServices {
             heard.progress = progress;
             heard.handover = (Bytes::copy_from_slice(handover), self.feeds.durable());
         }
-        heard.last_keep_turn = is_in_use.then(Instant::now);
 
         let until_ns = heard.until_ns(&map, now_ns);
         let heard_ns = match renewing(&map) {
@@ -150,7 +135,13 @@ impl NodeServices {
             Some(_) => map.checkpoint.at_ns,
             None => until_ns,
         };
-        Ok(TurnKept { is_in_use, is_renewed, has_ended: until_ns <= now_ns, until_ns, heard_ns })
+        Ok(TurnKept {
+            is_in_use: true,
+            is_renewed,
+            has_ended: until_ns <= now_ns,
+            until_ns,
+            heard_ns,
+        })
     }
 
     pub(super) fn read_handover(&self) -> (HandoverRead, Bytes) {
@@ -174,46 +165,6 @@ impl NodeServices {
         {
             tracing::warn!(%error, "cannot save the subscriptions' forwarding position");
         }
-    }
-
-    /// Refuses the turn to a gateway of an earlier version, while a newer one has it or asks for
-    /// it.
-    pub(super) fn check_earlier_runner(&self, change: &Change) -> Result<(), String> {
-        let Change::Run { for_ns: 1.., .. } = change else { return Ok(()) };
-        let map = self.cx.meta.map();
-        let heard = self.renewals.0.locked();
-        let is_kept = renewing(&map).is_some() && heard.at.elapsed() < LEASE_DURATION;
-        if is_kept || heard.last_keep_turn.is_some_and(|at| at.elapsed() < LEASE_DURATION) {
-            return Err(
-                "a gateway of a later version runs the continuous queries and subscriptions; \
-                 upgrade this one"
-                    .to_owned(),
-            );
-        }
-        Ok(())
-    }
-
-    /// Reports that a gateway of an earlier release has the turn. Only the leader reports it, so
-    /// that the notice appears once.
-    pub(crate) fn earlier_runner_notice(&self) -> Option<Notice> {
-        let map = self.cx.meta.map();
-        let turn = map.runs.turn_at(self.cx.clocks.now())?;
-        let is_earlier = renewing(&map).is_none()
-            && self.cx.meta.all_speak(&map, KeepTurn::MINOR)
-            && self
-                .renewals
-                .0
-                .locked()
-                .last_keep_turn
-                .is_none_or(|at| at.elapsed() >= LEASE_DURATION);
-        (is_earlier && self.cx.meta.role() == RaftRole::Leader).then(|| {
-            let detail = format!(
-                "gateway {} runs the continuous queries with version 0.1.3, which can corrupt \
-                 results that are already complete; upgrade it",
-                turn.name
-            );
-            notice("old_runner", false, detail)
-        })
     }
 
     pub(super) async fn read_checkpoint(

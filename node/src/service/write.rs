@@ -17,7 +17,7 @@ use quorate_protocol::{
     code::Code,
     id::{NodeId, Sequence, ShardId, Version},
     message::{
-        Answer, Delete, Deliver, Delivered, Failure, HintAnswer, HintFate, HintFated, Mark, Marked,
+        Answer, Deliver, Delivered, Failure, HintAnswer, HintFate, HintFated, Mark, Marked,
         OrderedWritten, RefusedRows, Write, Written,
     },
 };
@@ -66,7 +66,7 @@ fn answer(metric: &'static str, result: Result<Sequence, BatchRefusal>) -> Answe
 
 impl NodeServices {
     /// Stores a client's batch, and lists its deleted and refused rows. `is_ahead` says whether the
-    /// client knows its version to be ahead of the clock, if its minor version can express that.
+    /// client knows its version to be ahead of the clock. A minimal client cannot say that.
     /// The work continues if the client disconnects. Hints then stop waiting for space in their
     /// queue, because no budget counts their bytes any more.
     pub(crate) async fn live_write(
@@ -81,11 +81,12 @@ impl NodeServices {
         }
         let services = Arc::clone(self);
         let session = peer.session;
-        let minor = peer.minor;
+        let is_minimal = peer.is_minimal();
         let gone = CancellationToken::new();
         let _waiting = gone.clone().drop_guard();
-        let write =
-            async move { services.write(session, minor, request, is_ahead, payload, &gone).await };
+        let write = async move {
+            services.write(session, is_minimal, request, is_ahead, payload, &gone).await
+        };
         // The state of a write is large, and spawning would copy it several times.
         let task = self.cx.tasks.spawn(write.boxed());
         finish(self, task).await.map(|(answer, _)| answer)
@@ -97,7 +98,7 @@ impl NodeServices {
     async fn write(
         &self,
         session: u64,
-        minor: u16,
+        is_minimal: bool,
         request: Write,
         is_ahead: Option<bool>,
         payload: Bytes,
@@ -156,16 +157,16 @@ impl NodeServices {
             None => self.uniform_answer(&request, None),
         };
 
-        if minor >= Delete::MINOR || covered.is_empty() {
+        if !is_minimal || covered.is_empty() {
             let mut named = covered.into_payload();
-            if minor >= RefusedRows::MINOR && RefusedRows::belong_to(&written) {
+            if !is_minimal && RefusedRows::belong_to(&written) {
                 let rows = batch.header().rows;
                 named = self.replicas.refused_rows(&snapshot, batch).await.to_payload(&named, rows);
             }
             return Ok((OrderedWritten { written, ahead }, named));
         }
 
-        // A client of an earlier release can only fail the whole part, and it would retry after a
+        // A minimal client can only fail the whole part, and it would retry after a
         // code that it does not know.
         if let Some(copy) = &mut written.copy {
             copy.error.get_or_insert(Code::Invalid);
@@ -174,7 +175,7 @@ impl NodeServices {
     }
 
     /// Whether the version of a live write is ahead, so that later writes must be told of it. A
-    /// client cannot know that its own clock is wrong, and a client of an earlier release declares
+    /// client cannot know that its own clock is wrong, and a minimal client declares
     /// nothing, so the cluster's clock is checked too.
     fn is_ahead(&self, version: Version, declared: Option<bool>) -> bool {
         let lead = Duration::from_nanos(version.0.saturating_sub(self.cx.clocks.now()));

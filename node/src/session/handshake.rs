@@ -3,7 +3,7 @@
 //! Invariants: a peer of another cluster, a peer that expects another node, and a peer that claims
 //! a node id without the certificate of that node each get a close code of their own. A refused
 //! peer gets that code before its stream ends. Both sides speak the lower of their two minor
-//! versions. The stream of `Hello` continues as the peer's first lane, unless the connection is
+//! versions, and only a minimal client may speak one below the oldest. The stream of `Hello` continues as the peer's first lane, unless the connection is
 //! direct. [`crate::server`] limits how long the handshake may take.
 
 use std::{net::SocketAddr, sync::Arc};
@@ -14,7 +14,7 @@ use quorate_certs::PeerError;
 use quorate_protocol::{
     code::Close,
     frame::{Frame, FrameError, MAX_FRAME},
-    hello::{Hello, INTRODUCED, Introduction, Welcome},
+    hello::{Hello, Introduction, MINIMAL_MINOR, OLDEST_MINOR, Welcome},
     id::{ClusterId, NodeId},
     succession::Kin,
 };
@@ -63,6 +63,11 @@ pub(crate) enum HandshakeRefusal {
         "{who} expects node id {expected}, but this node has id {ours}; its addresses are out of date"
     )]
     Node { who: String, expected: NodeId, ours: NodeId },
+    #[error(
+        "{who} speaks protocol 1.{minor}, and this node needs 1.{OLDEST_MINOR} or later: upgrade \
+         it. A cluster of 0.1.8 or earlier must stop all its nodes for that"
+    )]
+    Version { who: String, minor: u16 },
     #[error("{0}")]
     Taken(String),
     #[error("{0}")]
@@ -88,6 +93,7 @@ impl HandshakeRefusal {
             | Self::Newer { .. } => Close::WrongCluster,
             Self::Certificate(_) | Self::Claim(_) | Self::Name { .. } => Close::Unauthorised,
             Self::Node { .. } => Close::WrongNode,
+            Self::Version { .. } => Close::Version,
             Self::Taken(_) => Close::Superseded,
             // The peer did nothing wrong, and may dial again.
             Self::Closed(_) => Close::Done,
@@ -107,7 +113,7 @@ impl HandshakeRefusal {
             Self::Taken(_) => "two_processes",
             Self::Closed(_) => "not_open",
             Self::TooManyConnections { limit, .. } => limit.label(),
-            Self::Frame(_) | Self::Stream(_) => "protocol",
+            Self::Version { .. } | Self::Frame(_) | Self::Stream(_) => "protocol",
         }
     }
 
@@ -147,10 +153,15 @@ pub(crate) async fn handshake(
     let first = reader.next().await?.ok_or(StreamError::Ended)?;
     let hello: Hello = first.message()?;
 
+    let is_minimal = hello.minor == MINIMAL_MINOR && !identity.is_node();
+    if hello.minor < OLDEST_MINOR && !is_minimal {
+        return Err(HandshakeRefusal::Version { who: identity.to_string(), minor: hello.minor });
+    }
+
     shared.service.knock(&identity, &hello, addr).await.map_err(HandshakeRefusal::Closed)?;
     let ours = shared.service.greeting();
     let minor = hello.minor.min(ours.minor);
-    let introduced = minor >= INTRODUCED;
+    let introduced = minor != MINIMAL_MINOR;
     let introduction =
         if introduced { first.message_with_more::<Hello, Introduction>()?.1 } else { None };
     let introduction = introduction.map(Arc::new);

@@ -24,7 +24,7 @@ pub(super) fn spawn_tasks(services: &Arc<NodeServices>) {
     let NodeServices { cx, shards, handoff, marks, replicas, membership, repairs, .. } =
         &**services;
     cx.spawn(tasks::follow_map(Arc::clone(cx)));
-    cx.spawn(tasks::follow_format(Arc::clone(cx), shards.clone()));
+    shards.allow_format(crate::shard::FORMAT);
     cx.spawn(ask_members(Arc::clone(services)));
     cx.spawn(stale_directory::keep_saved(Arc::clone(membership)));
     cx.spawn(tasks::directory::watch(
@@ -48,7 +48,7 @@ pub(super) fn spawn_tasks(services: &Arc<NodeServices>) {
     cx.spawn(repair::rebuild::run_rebuilds(Arc::clone(repairs)));
     cx.spawn(repair::moves::run(Arc::clone(repairs)));
     cx.spawn(repair::surplus::run(Arc::clone(repairs)));
-    cx.spawn(checksums::keep(Arc::clone(cx), shards.clone()));
+    cx.spawn(checksums::keep(shards.clone()));
 
     let synced = Arc::clone(replicas);
     cx.spawn(async move { synced.journal.keep_synced().await });

@@ -65,7 +65,7 @@ pub(crate) async fn run(forgetting: Arc<FieldGc>) {
     loop {
         sleep(cx.config.retention_check()).await;
         let map = cx.meta.map();
-        if cx.meta.role() != RaftRole::Leader || !cx.meta.all_speak(&map, SearchFields::MINOR) {
+        if cx.meta.role() != RaftRole::Leader {
             continue;
         }
         if !map.forgetting.marked.is_empty() {

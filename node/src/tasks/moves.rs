@@ -18,7 +18,7 @@ use quorate_protocol::{
     code::Code,
     id::NodeId,
     map::ClusterMap,
-    message::{Failure, Load, MakeWish, ReadLoad},
+    message::{Failure, Load, ReadLoad},
 };
 use tokio::time::Instant;
 
@@ -80,9 +80,7 @@ impl MoveCoordinator {
             return Some((node, self.load().await));
         }
         let connection = self.cx.connection(node)?;
-        if connection.welcome().minor < MakeWish::MINOR {
-            return None;
-        }
+
         let answer =
             connection.exchange(&ReadLoad {}, Bytes::new(), deadline, MAX_LOAD_BYTES).await;
         Some((node, postcard::from_bytes(&answer.ok()?.1).ok()?))

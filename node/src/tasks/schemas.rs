@@ -26,7 +26,6 @@ use tokio::time::sleep;
 use crate::{
     context::NodeContext,
     handoff::Handoff,
-    meta::SCHEMAS_MINOR,
     notice::notice,
     repair::{RepairService, rebuild::propose},
     replica::LocalReplicas,
@@ -102,7 +101,7 @@ impl InventoryService {
     async fn advance(&self, map: &ClusterMap, found: &mut StoredFields) -> Result<(), Failure> {
         let cx = &self.cx;
         let node = self.cx.node;
-        if cx.meta.role() == RaftRole::Leader && cx.meta.all_speak(map, SCHEMAS_MINOR) {
+        if cx.meta.role() == RaftRole::Leader {
             let databases: Vec<_> = unseparated(map).collect();
             for database in databases {
                 propose(cx, Change::SeparateSchemas { database }).await?;

@@ -124,7 +124,7 @@ async fn answer_for_silent(cx: &NodeContext, patience_ns: u64) {
         let silent = group.unanswered(&map);
         let is_due = closing.since_ns.saturating_add(patience_ns / 2) <= now
             || silent.iter().all(|node| !cx.is_up(*node));
-        if is_due && group_end::needed_to_end(cx, &map, group, &silent).is_none() {
+        if is_due && group_end::needed_to_end(&map, group, &silent).is_none() {
             // Report a point at the start, because an empty group would be deleted, and the points
             // of the silent member with it.
             let highest = Some(group.start);

@@ -56,9 +56,6 @@ impl PasswordHash {
     /// The costs of bcrypt that a node computes. InfluxDB uses 10, and 14 takes about a second.
     #[doc(hidden)]
     pub const BCRYPT_COSTS: RangeInclusive<u32> = 4..=14;
-    /// The first minor version of the protocol whose nodes verify bcrypt hashes.
-    #[doc(hidden)]
-    pub const BCRYPT_MINOR: u16 = 9;
 
     /// Stores the three components of a bcrypt hash.
     #[doc(hidden)]

@@ -1,6 +1,6 @@
 //! The messages of anti-entropy by which the owners of a shard tell each other what data they have
 //! recently received. From these, an owner can check that it has everything that the other owners
-//! have. They exist since protocol 1.3.
+//! have.
 //!
 //! Invariants: each node logs everything that enters its shards. An entry of that log is called an
 //! arrival, and has a position that only grows. For each shard and other owner, the requester keeps
@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, NodeId, ShardId, Version};
 
-/// Asks a node what data has recently entered its shards. Op `0x003d`, on its own stream, since
-/// protocol 1.3.
+/// Asks a node what data has recently entered its shards. Op `0x003d`, on its own stream.
 ///
 /// The payload is a postcard-encoded list of `(shard, cursor)`. A cursor is the position in the
 /// node's log of incoming data up to which the requester already has everything. A shard that is
@@ -21,11 +20,6 @@ use crate::id::{MetaIndex, NodeId, ShardId, Version};
 pub struct Arrivals {
     /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
-}
-
-impl Arrivals {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 3;
 }
 
 /// The answer to [`Arrivals`]. The payload is a postcard-encoded list of

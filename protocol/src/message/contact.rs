@@ -40,7 +40,7 @@ impl Extent {
 }
 
 /// Tells a member how up to date the sender's data directory is, and asks what the member remembers
-/// about it. Op `0x0060`, since protocol 1.1.
+/// about it. Op `0x0060`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
     /// How up to date the sender's data directory is.

@@ -8,18 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::MetaIndex;
 
-/// Asks for the current map. Op `0x0026`, since protocol 1.3, on its own stream.
+/// Asks for the current map. Op `0x0026`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaSync {
     /// The index of the requester's map; 0 for none.
     pub after: MetaIndex,
     /// Time left for the answer, in milliseconds.
     pub deadline_ms: u32,
-}
-
-impl MetaSync {
-    /// The first minor version of the protocol that has this op and [`MetaLog`].
-    pub const MINOR: u16 = 3;
 }
 
 /// The answer to `MetaSync`. The payload holds map updates, as in [`super::MetaState`], which bring
@@ -30,7 +25,7 @@ pub struct MetaSynced {
     pub index: MetaIndex,
 }
 
-/// Asks a member how far its metadata log reaches. Op `0x0027`, since protocol 1.3.
+/// Asks a member how far its metadata log reaches. Op `0x0027`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaLog {}
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::MetaIndex;
 
 /// Asks for the users, continuous queries and subscriptions that concern the asking client.
-/// Op `0x002d`, since protocol 1.4, on its own stream.
+/// Op `0x002d`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListDefinitions {
     /// The node answers only once its map has reached this index.
@@ -17,11 +17,6 @@ pub struct ListDefinitions {
     /// The `edition` from the last answer, which identifies the list that the requester already
     /// has, like an ETag. It is 0 if the requester has none.
     pub edition: u64,
-}
-
-impl ListDefinitions {
-    /// The first minor version of the protocol that has this op and [`CheckPassword`].
-    pub const MINOR: u16 = 4;
 }
 
 /// The answer to `ListDefinitions`. The payload begins with a postcard-encoded
@@ -40,7 +35,7 @@ pub struct DefinitionList {
     pub is_admin: bool,
 }
 
-/// Asks whether the payload is the password of a user. Op `0x002e`, since protocol 1.4, on its own
+/// Asks whether the payload is the password of a user. Op `0x002e`, on its own
 /// stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckPassword {

@@ -1,5 +1,4 @@
 //! The requests that delete values, and that list the deletions which the cluster has recorded.
-//! These ops were added in protocol 1.3, unless they say otherwise.
 //!
 //! Invariant: a request to delete succeeds only once a quorum of the owners of each affected shard
 //! knows the deletion. After a failure, the deletion may or may not be recorded, and the same
@@ -17,11 +16,6 @@ pub struct Delete {
     pub meta_index: MetaIndex,
     /// Time left for the answer, in milliseconds.
     pub deadline_ms: u32,
-}
-
-impl Delete {
-    /// The first minor version of the protocol that has the ops of deletions.
-    pub const MINOR: u16 = 3;
 }
 
 /// The answer to `Delete`: the deletion is in force.
@@ -54,7 +48,7 @@ pub struct DeletionList {
 }
 
 /// Asks for the deletions of a database that the requester does not have yet. Op `0x002f`, on its
-/// own stream, since protocol 1.6.
+/// own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListNewDeletions {
     /// The database.
@@ -63,11 +57,6 @@ pub struct ListNewDeletions {
     pub meta_index: MetaIndex,
     /// The highest deletion id that the requester already has. Only later records are returned.
     pub after: DeletionId,
-}
-
-impl ListNewDeletions {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 6;
 }
 
 /// The answer to `ListNewDeletions`. The payload has the same format as that of [`DeletionList`].

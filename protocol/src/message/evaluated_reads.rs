@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Asks a node to evaluate a selection (a query's conditions, windows and limits) over one shard.
-/// Op `0x003e`, since protocol 1.3.
+/// Op `0x003e`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Select {
     /// The shard.
@@ -34,13 +34,6 @@ pub struct Select {
 }
 
 impl Select {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 3;
-    /// The first minor version in which a reader may limit the bytes of the answer for one series.
-    /// The node stops there, and the reader asks for the remaining times separately. The limit is
-    /// encoded after the shard's epoch in a `Select`, or after the fields of a
-    /// [`Gather`](super::Gather).
-    pub const CUT_MINOR: u16 = 4;
     /// A placeholder that means "any epoch". The optional size limit of an answer is encoded after
     /// the epoch, so a reader that sends a limit must send some epoch too.
     pub const ANY_EPOCH: Epoch = Epoch(u32::MAX);
@@ -54,8 +47,7 @@ pub struct Selected {
     pub complete: bool,
 }
 
-/// Lists names from the series keys of one shard, without reading values. Op `0x003f`, since
-/// protocol 1.3.
+/// Lists names from the series keys of one shard, without reading values. Op `0x003f`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct List {
     /// The shard.
@@ -73,11 +65,6 @@ pub struct List {
     /// The page size in payload bytes, or 0 for no limit. A page ends with the entry that reaches
     /// this size.
     pub limit: u32,
-}
-
-impl List {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 3;
 }
 
 /// A frame of the answer to [`List`]. Each entry is a name. Names ascend bytewise, and each comes

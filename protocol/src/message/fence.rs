@@ -10,16 +10,11 @@ use serde::{Deserialize, Serialize};
 use crate::id::MetaIndex;
 
 /// Asks a node to answer once it has durably stored the map with this index, and has finished every
-/// client write that it began under an older map. Op `0x003a`, since protocol 1.1.
+/// client write that it began under an older map. Op `0x003a`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
     /// The index of the map that the node must have reached.
     pub meta_index: MetaIndex,
-}
-
-impl Fence {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 1;
 }
 
 /// The answer to `Fence`. Every write that was admitted under an older map has either been refused,

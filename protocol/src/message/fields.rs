@@ -17,11 +17,6 @@ pub struct SearchFields {
     pub policy: PolicyId,
 }
 
-impl SearchFields {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 6;
-}
-
 /// The answer to `SearchFields`. The payload lists the requested fields for which the member has no
 /// value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -25,13 +25,6 @@ pub struct Follow {
     pub shards: Vec<FollowShard>,
 }
 
-impl Follow {
-    /// The first minor version that keeps endless requests, such as `Follow`, apart from ordinary
-    /// requests. They then use separate streams, and a node does not count an ongoing `Follow`
-    /// towards its limit of open requests.
-    pub const APART: u16 = 5;
-}
-
 /// One shard of a [`Follow`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FollowShard {

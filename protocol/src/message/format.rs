@@ -1,6 +1,5 @@
 //! Requests about the format of shard files. One checks whether a cluster supports a format. The
-//! other converts a finished shard, which has had its final compaction, to the newest format. These
-//! ops were added in protocol 1.6.
+//! other converts a finished shard, which has had its final compaction, to the newest format.
 //!
 //! Invariant: a node begins to use a format only while every member speaks a minor version that
 //! knows it.
@@ -50,12 +49,6 @@ pub enum Conversion {
 pub struct CheckFormat {
     /// The format of a shard's file.
     pub format: u32,
-}
-
-impl CheckFormat {
-    /// The first minor version of the protocol that has this op, [`ConvertShard`] and format 2 of
-    /// shards.
-    pub const MINOR: u16 = 6;
 }
 
 /// The answer to `CheckFormat`: as far as the node knows, every member can read the format.

@@ -13,8 +13,7 @@ use crate::{
     select::{Condition, Listed, Selection},
 };
 
-/// Asks one node for the first page of the same read in each of several shards. Op `0x0070`, since
-/// protocol 1.3.
+/// Asks one node for the first page of the same read in each of several shards. Op `0x0070`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gather {
     /// The metadata index of the reader's map.
@@ -29,8 +28,6 @@ pub struct Gather {
 }
 
 impl Gather {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 3;
     /// The maximum number of shards in a request.
     pub const MAX_SHARDS: usize = 256;
     /// The maximum size of one shard's page, in bytes. For a longer answer, a separate request for

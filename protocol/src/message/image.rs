@@ -1,5 +1,4 @@
-//! The requests by which backups and restores copy whole shards and the metadata. These ops were
-//! added in protocol 1.3.
+//! The requests by which backups and restores copy whole shards and the metadata.
 //!
 //! An *image* is the file of a shard that has had its dense pass (final compaction). Invariants:
 //! the receiver of an image checks it against the checksum that its sender has computed. A node
@@ -41,12 +40,6 @@ pub struct DescribeImage {
     pub shard: ShardId,
     /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
-}
-
-impl DescribeImage {
-    /// The first minor version of the protocol that has this op, and the other ops that copy shard
-    /// files.
-    pub const MINOR: u16 = 3;
 }
 
 /// The answer to [`DescribeImage`]. The payload is the format of the file as a little-endian `u32`,
@@ -150,11 +143,6 @@ pub struct Ingested {}
 pub struct MetaExport {
     /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
-}
-
-impl MetaExport {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 3;
 }
 
 /// The answer to `MetaExport`. The payload is a postcard-encoded

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Lists the union of the names that [`List`](super::List) gives for each of some shards.
-/// Op `0x0079`, since protocol 1.8.
+/// Op `0x0079`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListUnion {
     /// The metadata index of the reader's map.
@@ -34,8 +34,6 @@ pub struct ListUnion {
 }
 
 impl ListUnion {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 8;
     /// The maximum number of shards in a request.
     pub const MAX_SHARDS: usize = 256;
 }

@@ -19,8 +19,6 @@ pub struct ReportLoss {
 }
 
 impl ReportLoss {
-    /// The first minor version that has this op.
-    pub const MINOR: u16 = 6;
     /// The maximum time for which a node keeps a report, in milliseconds.
     pub const MAX_MS: u32 = 600_000;
     /// The maximum number of characters of `detail` that a node keeps.

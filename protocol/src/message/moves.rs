@@ -1,4 +1,4 @@
-//! Requests that start shard moves and report their progress. These ops were added in protocol 1.3.
+//! Requests that start shard moves and report their progress.
 //!
 //! Invariant: any node can answer these requests. That node asks the members for their disk usage
 //! and progress, and runs the same planner as the leader does.
@@ -22,11 +22,6 @@ pub struct MakeWish {
     pub wish: Wish,
     /// Whether the node only plans, and records nothing.
     pub dry_run: bool,
-}
-
-impl MakeWish {
-    /// The first minor version of the protocol that has the ops of moves.
-    pub const MINOR: u16 = 3;
 }
 
 /// The answer to `MakeWish`. The payload is a postcard-encoded [`MovePlan`], with the moves that

@@ -31,8 +31,7 @@ pub struct RaftSnapshot {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftInstalled {}
 
-/// A leader that is about to stop asks a voter to stand for election at once. Op `0x0043`, since
-/// protocol 1.1.
+/// A leader that is about to stop asks a voter to stand for election at once. Op `0x0043`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftStand {
     /// The term in which the requester leads.
@@ -43,7 +42,7 @@ pub struct RaftStand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftStanding {}
 
-/// Asks which nodes are the voters of the metadata's Raft group. Op `0x0044`, since protocol 1.1.
+/// Asks which nodes are the voters of the metadata's Raft group. Op `0x0044`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftVoters {}
 

@@ -1,7 +1,7 @@
 //! Requests that test which nodes can reach each other, and that relay Raft messages around a
 //! broken link.
 //!
-//! Invariant: a request is passed on at most once. These ops were added in protocol 1.5.
+//! Invariant: a request is passed on at most once.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,11 +17,6 @@ pub struct Relay {
     pub is_snapshot: bool,
     /// Time left for the answer, in milliseconds.
     pub deadline_ms: u32,
-}
-
-impl Relay {
-    /// The first minor version of the protocol that has this op, [`Probe`] and [`DialBack`].
-    pub const MINOR: u16 = 5;
 }
 
 /// The answer to `Relay`. Its payload is the payload of the final receiver's answer.

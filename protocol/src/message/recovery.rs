@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{ClusterId, NodeId};
 
 /// Asks for the state of the members' metadata, or to continue without a majority. Op `0x0056`, on
-/// its own stream, since protocol 1.1.
+/// its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recover {
     /// Time that members have to answer, in milliseconds.

@@ -21,9 +21,6 @@ pub struct RefusedRows {
 }
 
 impl RefusedRows {
-    /// The first minor version in which a node lists the refused rows.
-    pub const MINOR: u16 = 6;
-
     /// Whether this error code is caused by individual rows. A part that is refused with such a
     /// code may also have acceptable rows.
     #[must_use]

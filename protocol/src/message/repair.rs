@@ -16,7 +16,7 @@ use crate::{
 
 /// Asks for digests of a shard's content, by time and by series. The times are divided into
 /// buckets, and a range of series hashes into equal subranges. There is one digest for each
-/// combination. Op `0x0037`, on its own stream, since protocol 1.1.
+/// combination. Op `0x0037`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
     /// The shard.
@@ -39,11 +39,6 @@ pub struct Compare {
     pub parts: u32,
 }
 
-impl Compare {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 1;
-}
-
 /// The answer to `Compare`. The payload has one entry for each combination of a time bucket and a
 /// subrange of series hashes that has values. An entry is
 /// `u32 part | i64 start | u64 values | u128 digest`, where `part` is the index of the subrange and
@@ -55,18 +50,13 @@ pub struct Compared {
     pub cells: u32,
 }
 
-/// Asks an owner for the time range of its rows in a shard. Op `0x003c`, since protocol 1.2.
+/// Asks an owner for the time range of its rows in a shard. Op `0x003c`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     /// The shard.
     pub shard: ShardId,
     /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
-}
-
-impl Span {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 2;
 }
 
 /// The answer to [`Span`]: a time range that contains all of the owner's rows in the shard. The
@@ -96,7 +86,7 @@ impl Spanned {
 }
 
 /// Reads all rows of those series of a shard whose hashes lie in one range. The rows are merged,
-/// and ordered by (series key, time). Op `0x0038`, on its own stream, since protocol 1.1.
+/// and ordered by (series key, time). Op `0x0038`, on its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pull {
     /// The shard.
@@ -116,11 +106,6 @@ pub struct Pull {
     pub limit: u32,
 }
 
-impl Pull {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 1;
-}
-
 /// A frame of the answer to [`Pull`]. The payload has the same format as that of [`super::Rows`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pulled {
@@ -131,7 +116,7 @@ pub struct Pulled {
 }
 
 /// Asks an owner of a shard to pull its missing rows from the other owners. Op `0x0039`, on its own
-/// stream, from protocol 1.1 on. The work continues if the requester disconnects.
+/// stream. The work continues if the requester disconnects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repair {
     /// The shard.
@@ -151,8 +136,7 @@ pub struct Repair {
     pub mode: RepairMode,
 }
 
-/// A reader's request that an owner repair its copy of a shard in a time range. Op `0x003b`, since
-/// protocol 1.1. Its meaning depends on the version.
+/// A reader's request that an owner repair its copy of a shard in a time range. Op `0x003b`. Its meaning depends on the version.
 ///
 /// Clients of protocol 1.1 and 1.2 send it when a read has found rows on other owners that this
 /// owner lacks. Nodes of protocol 1.3 acknowledge that and do nothing, because they compare their
@@ -168,11 +152,6 @@ pub struct Recheck {
     pub from: i64,
     /// The end of the time range (inclusive), in ns.
     pub to: i64,
-}
-
-impl Recheck {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 1;
 }
 
 /// The owner's acknowledgement of a [`Recheck`].
@@ -192,11 +171,6 @@ pub enum RepairMode {
     /// The operator accepts the loss of any data that existed only in lost copies. The owner
     /// fetches the rows of the running owners, and the shard then counts as fully replicated.
     Accept,
-}
-
-impl Repair {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 1;
 }
 
 /// A frame of the answer to a [`Repair`]. Frames with the MORE flag report progress, and the last

@@ -13,11 +13,6 @@ use crate::id::Version;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadTimes {}
 
-impl ReadTimes {
-    /// The first minor version that has this op.
-    pub const MINOR: u16 = 6;
-}
-
 /// The answer to `ReadTimes`. The node uses these times to decide when data expires, and whether
 /// the version of a write is too far in the future.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,11 +41,6 @@ pub struct ConfirmTime {
     pub up_to_ns: u64,
 }
 
-impl ConfirmTime {
-    /// The first minor version that has this op.
-    pub const MINOR: u16 = 6;
-}
-
 /// The answer to [`ConfirmTime`]. Its two times are equal unless a jump of the clocks is still
 /// unconfirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,11 +56,6 @@ pub struct TimeConfirmed {
 /// floor, new writes take their versions from the floor instead. Op `0x0008`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptVersions {}
-
-impl AcceptVersions {
-    /// The first minor version that has this op.
-    pub const MINOR: u16 = 6;
-}
 
 /// The answer to [`AcceptVersions`]. The node sends it after saving its new version floor. While
 /// the clocks are behind that floor, new writes take their versions from the floor instead.

@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::MetaIndex;
 
-/// Asks for the tokens of the cluster, as far as they concern the asking client. Op `0x0025`, since
-/// protocol 1.2, on its own stream.
+/// Asks for the tokens of the cluster, as far as they concern the asking client. Op `0x0025`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tokens {
     /// The node answers only once its map has reached this index.
@@ -18,11 +17,6 @@ pub struct Tokens {
     /// The `edition` from the last answer, which identifies the list that the requester already
     /// has, like an ETag. It is 0 if the requester has none.
     pub edition: u64,
-}
-
-impl Tokens {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 2;
 }
 
 /// The answer to `Tokens`. The payload is a postcard-encoded list of

@@ -1,6 +1,6 @@
 //! Requests for running continuous queries and subscriptions. One gateway at a time runs them,
 //! under a lease that is called the *turn*. That gateway sends these requests to every node, to
-//! renew the lease and to learn what data has arrived. They exist since protocol 1.5.
+//! renew the lease and to learn what data has arrived.
 //!
 //! Invariant: none of these ops writes to a disk.
 
@@ -20,9 +20,6 @@ pub struct KeepTurn {
 }
 
 impl KeepTurn {
-    /// The first minor version of the protocol that has this op, [`ReadCheckpoint`] and
-    /// [`ListArrivedTimes`].
-    pub const MINOR: u16 = 5;
     /// How long a node considers a gateway's lease valid after a renewal, in ns.
     pub const LEASE_NS: u64 = 15_000_000_000;
 }
@@ -92,11 +89,6 @@ pub struct ArrivedTimes {
 /// the forwarding resumes from there. Op `0x0086`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadHandover {}
-
-impl ReadHandover {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 6;
-}
 
 /// The answer to [`ReadHandover`]. The payload is the [`Handover`] that the forwarding gateway sent
 /// with its latest `KeepTurn`, if it sent one.

@@ -10,7 +10,7 @@ use crate::{
     usage::Footprint,
 };
 
-/// Asks for the disk usage and series counts of some shards. Op `0x0057`, since protocol 1.3, on
+/// Asks for the disk usage and series counts of some shards. Op `0x0057`, on
 /// its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measure {
@@ -21,8 +21,6 @@ pub struct Measure {
 }
 
 impl Measure {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 3;
     /// The maximum number of shards in a request.
     pub const MAX_SHARDS: usize = 64;
 }

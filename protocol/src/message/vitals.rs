@@ -13,11 +13,6 @@ use crate::{frame::Message, id::MetaIndex};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadVitals {}
 
-impl ReadVitals {
-    /// The first minor version that has this op.
-    pub const MINOR: u16 = 6;
-}
-
 /// The health indicators that show whether a node's answers are being delayed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vitals {

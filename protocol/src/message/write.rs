@@ -93,11 +93,6 @@ pub struct OrderedWritten {
     pub ahead: Version,
 }
 
-impl OrderedWrite {
-    /// The first minor version of the protocol that has the appended fields.
-    pub const MINOR: u16 = 4;
-}
-
 impl Message for OrderedWrite {
     const OP: u16 = Write::OP;
 }

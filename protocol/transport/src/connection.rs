@@ -191,11 +191,8 @@ impl Connection {
 
         let dedicated = (config.max_streams() as usize).saturating_sub(LANES.len()).max(1);
         let streams = Arc::new(Semaphore::new(dedicated));
-        let calls = StreamingCalls::new(welcome.minor, requests, &streams, tasks);
-        // An earlier peer has no streams to spare, so endless answers get only a few of those for
-        // requests.
-        let endless =
-            if calls.is_apart() { config.max_streams() as usize - 1 } else { dedicated / 8 + 1 };
+        let calls = StreamingCalls::new(requests, tasks);
+        let endless = config.max_streams() as usize - 1;
         let slots = (requests, dedicated, endless);
         let query_streams = (dedicated * 3 / 4).max(1);
 
@@ -291,7 +288,7 @@ impl Connection {
         &self.welcome
     }
 
-    /// The peer's introduction, or `None` if its minor version predates introductions.
+    /// The peer's introduction, or `None` if it has sent none.
     #[must_use]
     pub const fn introduction(&self) -> Option<&Introduction> {
         self.introduction.as_ref()
@@ -390,11 +387,7 @@ impl Connection {
             places: taken(self.slot_totals.0, &self.request_slots),
             credit_bytes: self.credit_limit.saturating_sub(self.credit_left()),
             streams: taken(self.slot_totals.1, &self.stream_slots)
-                + if self.streaming_calls.is_apart() {
-                    taken(self.slot_totals.2, &self.subscription_slots)
-                } else {
-                    0
-                },
+                + taken(self.slot_totals.2, &self.subscription_slots),
             owed: self.state.streams_awaiting_frame.load(Ordering::Relaxed),
         }
     }

@@ -107,9 +107,8 @@ pub struct Download {
 }
 
 impl Download {
-    /// Has the node verify its file of a shard. Returns `None` if the shard is not finished there,
-    /// or if the node is too old to send files. No piece is asked for before [`Self::next`] is
-    /// called.
+    /// Has the node verify its file of a shard. Returns `None` if the shard is not finished there.
+    /// No piece is asked for before [`Self::next`] is called.
     ///
     /// # Errors
     /// The failure of the request; `Io` means that the file is damaged.
@@ -119,9 +118,6 @@ impl Download {
         shard: ShardId,
         meta_index: MetaIndex,
     ) -> Result<Option<Self>, RequestError> {
-        if connection.welcome().minor < DescribeImage::MINOR {
-            return Ok(None);
-        }
         let request = DescribeImage { shard, meta_index };
         let (answer, payload) =
             exchange_patiently(&connection, &request, Bytes::new(), VERIFY_TIMEOUT).await?;

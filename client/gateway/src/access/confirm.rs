@@ -9,7 +9,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Client, Code, Error, admin::Definitions};
+use quorate_client::{Client, Error, admin::Definitions};
 
 use super::{AccessControl, CallerIdentity, token_cache::TokenCache};
 use crate::http::{advice::explain, refusal::HttpRefusal};
@@ -35,8 +35,7 @@ impl AccessControl {
         }
         match look_up_again(client, &known, caller, timeout).await {
             Ok(caller) => caller.ok_or_else(|| HttpRefusal::unauthorised("authorization failed")),
-            // A cluster that contains a node of an earlier version cannot have tokens.
-            Err(error) if error.code() == Code::Unsupported => Ok(caller.clone()),
+
             Err(error) => Err(HttpRefusal::temporary(format!(
                 "the cluster cannot confirm the sender's rights ({}); retry the request",
                 explain(&error, &error.advice())

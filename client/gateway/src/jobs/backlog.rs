@@ -264,14 +264,8 @@ impl ContinuousQueryJob {
         is_final
     }
 
-    /// Builds the job's records, and updates its metrics. Unless the cluster stores query states,
-    /// the progress does not advance beyond a failed run.
-    pub(super) fn records(
-        &self,
-        map: &ClusterMap,
-        now: i64,
-        stores_states: bool,
-    ) -> (Progress, QueryState) {
+    /// Builds the job's records, and updates its metrics.
+    pub(super) fn records(&self, map: &ClusterMap, now: i64) -> (Progress, QueryState) {
         // Read the due time before the backlog. A run records its failures before it advances the
         // due time, so the records never pass a failure that they do not contain.
         let due = self.kept_due.unwrap_or_else(|| *self.done.borrow());
@@ -283,13 +277,10 @@ impl ContinuousQueryJob {
             .iter()
             .map(|(name, (windows, _))| (name.clone(), windows.clone()))
             .collect();
-        let first_failed =
-            failed.iter().filter_map(|(_, windows)| Some(windows.as_slice().first()?.start)).min();
-        let first_failed = first_failed.map(|start| self.executor.query.schedule.next_due(start));
 
         let mut progress = Progress {
             id: self.id,
-            due: first_failed.filter(|_| !stores_states).map_or(due, |failed| failed.min(due)),
+            due,
             backfilled: backlog.backfilled.map(|(id, done, _)| (id, done)),
             error: backlog.error(),
             ..Progress::default()

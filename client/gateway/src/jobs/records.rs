@@ -105,21 +105,16 @@ impl StoredJobRecords {
         }
     }
 
-    /// Returns the records in `all` that differ from the stored ones. Until all members are
-    /// upgraded, only progress is stored.
-    pub(super) fn changes(
-        &mut self,
-        mut all: ChangedJobRecords,
-        is_upgraded: bool,
-    ) -> ChangedJobRecords {
+    /// Returns the records in `all` that differ from the stored ones.
+    pub(super) fn changes(&mut self, mut all: ChangedJobRecords) -> ChangedJobRecords {
         all.progress.cold_sort_by_key(|progress| progress.id);
         let exists =
             |id: &u64| all.progress.binary_search_by_key(id, |progress| progress.id).is_ok();
         self.progress.retain(|id, _| exists(id));
         self.queries.retain(|id, _| exists(id));
         all.progress.retain(|progress| self.progress.get(&progress.id) != Some(progress));
-        all.queries.retain(|state| is_upgraded && self.queries.get(&state.id) != Some(state));
-        all.cursors.take_if(|cursors| !is_upgraded || *cursors == self.cursors);
+        all.queries.retain(|state| self.queries.get(&state.id) != Some(state));
+        all.cursors.take_if(|cursors| *cursors == self.cursors);
         all
     }
 

@@ -91,9 +91,8 @@ impl JobRunner {
     }
 
     /// Builds the current records of all queries and subscriptions, and updates their metrics.
-    /// `stores_states` is false while a member is too old to store the states of queries.
-    pub(super) fn snapshot(&self, stores_states: bool) -> ChangedJobRecords {
-        let mut all = self.of_queries(stores_states);
+    pub(super) fn snapshot(&self) -> ChangedJobRecords {
+        let mut all = self.of_queries();
         all.progress.extend(self.forwarding.progress());
         all
     }
@@ -107,22 +106,21 @@ impl JobRunner {
     pub(super) async fn finish(
         mut self,
         deadline: Instant,
-        stores_states: bool,
     ) -> (ChangedJobRecords, HandoversByNode) {
-        let mut all = self.of_queries(stores_states);
+        let mut all = self.of_queries();
         self.jobs.clear();
         let (progress, handovers) = self.forwarding.drain(deadline).await;
         all.progress.extend(progress);
         (all, handovers)
     }
 
-    fn of_queries(&self, stores_states: bool) -> ChangedJobRecords {
+    fn of_queries(&self) -> ChangedJobRecords {
         // The cursors are read first, so that the states contain the windows of all arrivals before
         // those cursors.
         let cursors = self.late.cursors().filter(|_| !self.jobs.is_empty());
         let map = self.client.map();
         let now = self.clock.now();
-        let records = self.jobs.values().map(|(job, _)| job.records(&map, now, stores_states));
+        let records = self.jobs.values().map(|(job, _)| job.records(&map, now));
         let (mut progress, queries): (Vec<_>, _) = records.unzip();
         progress.extend(self.unparsable_queries.values().cloned());
         ChangedJobRecords { progress, queries, cursors }

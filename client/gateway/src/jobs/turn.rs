@@ -3,7 +3,7 @@
 //!
 //! A gateway acquires the turn with a metadata command. It then renews the turn in the memory of a
 //! majority of the nodes. It sends another command only if no majority answers, or if it has
-//! records to store. While any member runs version 0.1.3, every renewal is a command. Each renewal
+//! records to store.  Each renewal
 //! also tells the nodes how far their writes were forwarded, and the next gateway asks them for
 //! those positions.
 //!
@@ -105,8 +105,6 @@ struct TurnClient {
     client: Client,
     id: u128,
     name: String,
-    /// Whether all members know [`KeepTurn`] and [`Change::Checkpoint`].
-    is_upgraded: bool,
 }
 
 impl LeaseContender {
@@ -116,8 +114,7 @@ impl LeaseContender {
         clock: Arc<ScheduleClock>,
     ) -> Self {
         let client = shared.store.client().clone();
-        let turn_client =
-            TurnClient { id: client.env().next_u128(), client, name, is_upgraded: false };
+        let turn_client = TurnClient { id: client.env().next_u128(), client, name };
         Self { shared, turn_client, clock, held: None }
     }
 
@@ -134,7 +131,7 @@ impl LeaseContender {
         let map = self.turn_client.client.map();
         // Creating a query or restoring a backup stores query states during a turn, so fetch them
         // again.
-        if self.turn_client.is_upgraded && runner.has_new_queries(known, &map) {
+        if runner.has_new_queries(known, &map) {
             let Ok(stored) = timeout(REQUEST_TIMEOUT, self.turn_client.stored(known)).await else {
                 return;
             };
@@ -151,12 +148,7 @@ impl LeaseContender {
         }
         self.end();
         let answers = self.turn_client.renew_at_nodes(&[], &HandoversByNode::new()).await;
-        let is_free = if self.turn_client.is_upgraded {
-            answers.has_ended()
-        } else {
-            known.runs.turn_at(known.now_ns).is_none_or(|turn| turn.runner == self.turn_client.id)
-        };
-        if is_current && is_free {
+        if is_current && answers.has_ended() {
             self.take(known, &answers).await;
         }
     }
@@ -174,11 +166,7 @@ impl LeaseContender {
             return;
         }
 
-        let stored = if self.turn_client.is_upgraded {
-            timeout(REQUEST_TIMEOUT, self.turn_client.stored(known)).await.ok()
-        } else {
-            Some((known.runs.clone(), Checkpoint::default()))
-        };
+        let stored = timeout(REQUEST_TIMEOUT, self.turn_client.stored(known)).await.ok();
         let handovers = self.turn_client.client.admin().handovers(POLL_INTERVAL).collect().await;
         // Without the stored records no job can start, so release the turn with a lease of length
         // 0.
@@ -222,8 +210,8 @@ impl LeaseContender {
     async fn renew(&mut self) {
         let Some(HeldTurn { lease, runner, records }) = &mut self.held else { return };
         let asked = Instant::now();
-        let snapshot = runner.snapshot(self.turn_client.is_upgraded);
-        let changes = records.changes(snapshot, self.turn_client.is_upgraded);
+        let snapshot = runner.snapshot();
+        let changes = records.changes(snapshot);
 
         let is_renewed = self
             .turn_client
@@ -255,9 +243,8 @@ impl LeaseContender {
     /// turn up.
     pub(super) async fn hand_over(&mut self, deadline: Instant) {
         if let Some(HeldTurn { runner, mut records, .. }) = self.held.take() {
-            let is_upgraded = self.turn_client.is_upgraded;
             let handovers = runner.handovers();
-            let mut finished = pin!(runner.finish(deadline, is_upgraded));
+            let mut finished = pin!(runner.finish(deadline));
             let (snapshot, handovers) = tokio::select! {
                 last = &mut finished => last,
                 () = self.turn_client.keep_while_stopping(&handovers) => finished.await,
@@ -268,10 +255,8 @@ impl LeaseContender {
                     timeout(LAST_COMMAND_TIMEOUT, self.turn_client.renew_at_nodes(&[], &handovers))
                         .await;
             }
-            let _ = self
-                .turn_client
-                .commit(0, &records.changes(snapshot, is_upgraded), LAST_COMMAND_TIMEOUT)
-                .await;
+            let _ =
+                self.turn_client.commit(0, &records.changes(snapshot), LAST_COMMAND_TIMEOUT).await;
             self.turn_client.draw_new_id();
         }
     }
@@ -311,9 +296,7 @@ impl TurnClient {
             .keep_turn_with(self.id, (progress, handovers), POLL_INTERVAL)
             .collect()
             .await;
-        if !answers.is_empty() {
-            self.is_upgraded = answers.iter().any(|(_, kept)| kept.is_in_use);
-        }
+
         let all =
             answers.into_iter().filter(|(node, _)| voters.contains(node)).map(|(_, kept)| kept);
         LeaseAnswers { members: voters.len(), all: all.collect() }
@@ -347,11 +330,7 @@ impl TurnClient {
             let runner = self.id;
             let name = self.name.clone();
             let for_ns = if commands.peek().is_some() { KeepTurn::LEASE_NS } else { for_ns };
-            let change = if self.is_upgraded {
-                Change::Checkpoint { runner, name, for_ns, progress, queries, cursors }
-            } else {
-                Change::Run { runner, name, for_ns, progress }
-            };
+            let change = Change::Checkpoint { runner, name, for_ns, progress, queries, cursors };
             let done = timeout(within, self.client.admin().change_metadata(change)).await;
             done.map_err(|_| Code::DeadlineExceeded)?.map_err(|error| error.code())?;
         }

@@ -11,21 +11,18 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_client::{Client, admin::DeleteQuery};
 use quorate_protocol::{
-    deletion::{Deletion, MEASUREMENT_KEY, weight_of},
+    deletion::{MEASUREMENT_KEY, weight_of},
     map::{Database, Measurement},
     pattern,
     select::Condition,
 };
 
 use super::CheckedDeletion;
-use crate::{Pattern, ast::Matcher, error::Error};
+use crate::{Pattern, ast::Matcher};
 
 /// The maximum size of the names in one drop, including the overhead of each. It is half of the
 /// limit for a deletion record.
 const MAX_DROP_BYTES: usize = 512 << 10;
-/// The maximum number of measurements in a statement if each needs a record of its own. With more,
-/// the request would time out.
-const MAX_SEPARATE_RECORDS: usize = 1_000;
 /// The approximate weight of a pattern in `FROM` in its first deletion record.
 const PATTERN_BYTES: usize = 4 << 10;
 /// The weight of the same pattern in each later record that differs only in its times.
@@ -126,19 +123,4 @@ fn condition(names: &[Bytes], from: &[Matcher], query: &DeleteQuery) -> Conditio
         repeated.unwrap_or_else(|| weight_of(condition)) < weight_of(&by_names)
     };
     by_patterns.filter(is_lighter).unwrap_or(by_names)
-}
-
-/// Refuses a statement that selects too many measurements to finish with one record for each, as
-/// nodes of earlier versions require.
-pub(super) fn check_one_by_one(query: &DeleteQuery, measurements: usize) -> Result<(), Error> {
-    let most = MAX_SEPARATE_RECORDS
-        .min(Deletion::MAX_TOTAL_WEIGHT / 2 / weight_of(&query.condition).max(1));
-    if measurements <= most {
-        return Ok(());
-    }
-    Err(Error::statement(format!(
-        "nothing was deleted: while a node runs an earlier version, this statement can delete \
-         from at most {most} measurements, but FROM selects {measurements}; upgrade all nodes, or \
-         select fewer measurements"
-    )))
 }

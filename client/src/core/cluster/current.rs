@@ -2,8 +2,7 @@
 //! database.
 //!
 //! Invariant: a map counts as current only if a node has confirmed it with a majority of the voters
-//! after the call began. Nodes of earlier versions cannot confirm a map; the newest map of a
-//! majority of them is used instead.
+//! after the call began.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,18 +11,17 @@ use futures_util::StreamExt;
 use quorate_protocol::{
     code::Code,
     id::MetaIndex,
-    map::{ClusterMap, NodeState},
+    map::ClusterMap,
     message::{MetaSync, MetaSynced},
 };
 use quorate_transport::{
     connection::{Connection, RequestError},
     patience::stretch,
 };
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use super::{confirmations::ConfirmationSender, follow};
 use crate::{
-    concurrent::concurrently,
     config::FOREVER,
     core::{ClientCore, HedgeOptions},
     error::{Advice, Error, detail},
@@ -143,10 +141,7 @@ async fn shared_attempt(core: &ClientCore, timeout: Duration) -> Result<(), Unco
 async fn attempt(core: &ClientCore, timeout: Duration) -> Result<(), UnconfirmedReason> {
     let timeout = timeout.clamp(MIN_ATTEMPT_TIME, MAX_ATTEMPT_TIME);
     let end = Instant::now() + timeout;
-    let options = HedgeOptions {
-        minor: MetaSync::MINOR,
-        ..HedgeOptions::until(end + core.scaled_to_round_trip(ANSWER_GRACE))
-    };
+    let options = HedgeOptions::until(end + core.scaled_to_round_trip(ANSWER_GRACE));
     let ask = |connection| async move {
         sync(core, &connection, end.saturating_duration_since(Instant::now()).max(MIN_ATTEMPT_TIME))
             .await
@@ -160,13 +155,7 @@ async fn attempt(core: &ClientCore, timeout: Duration) -> Result<(), Unconfirmed
         return Ok(());
     }
     let nobody = || core.last_failure().unwrap_or_else(|| "no node is up".to_owned());
-    let worst = worst.unwrap_or_else(|| UnconfirmedReason::new(nobody()));
-    let up = core.pool.up();
-    if up.iter().any(|connection| connection.welcome().minor < MetaSync::MINOR) && !worst.is_pending
-    {
-        return newest_of_majority(core, &up, Instant::now() + timeout + ANSWER_GRACE).await;
-    }
-    Err(worst)
+    Err(worst.unwrap_or_else(|| UnconfirmedReason::new(nobody())))
 }
 
 /// Asks one node to confirm its map, and applies that map.
@@ -230,36 +219,4 @@ async fn ask(
         return Ok((synced, updates));
     }
     connection.exchange(&MetaSync { after, ..request }, Bytes::new(), deadline, most).await
-}
-
-/// Fetches the newest map from the nodes that answer, which must be a majority. Every owner that
-/// has acknowledged a write has the write's shard group in its map. So the result lacks that group
-/// only if none of those owners answers.
-async fn newest_of_majority(
-    core: &ClientCore,
-    up: &[Arc<Connection>],
-    mut deadline: Instant,
-) -> Result<(), UnconfirmedReason> {
-    let asked = up.iter().map(|connection| async move {
-        Some((connection.node(), follow::fetch(core, connection, deadline).await?))
-    });
-    let mut asked = concurrently(asked.collect(), up.len());
-    let mut answers = Vec::new();
-    let is_majority = |answers: &[_]| {
-        let map = core.topology.map();
-        let voters = map.nodes.iter().filter(|node| node.state == NodeState::Active);
-        let heard = voters.clone().filter(|node| answers.iter().any(|(id, _)| *id == node.id));
-        2 * heard.count() > voters.count()
-    };
-    while let Ok(Some(answer)) = timeout_at(deadline, asked.next()).await {
-        answers.extend(answer);
-        if is_majority(&answers) {
-            deadline = deadline.min(Instant::now() + core.config.settle);
-        }
-    }
-    let newest = answers.iter().map(|(_, index)| *index).max().unwrap_or_default();
-    if is_majority(&answers) && core.topology.reach(newest, deadline).await.is_some() {
-        return Ok(());
-    }
-    Err(UnconfirmedReason::new("no majority of the voting nodes answers".to_owned()))
 }

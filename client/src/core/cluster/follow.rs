@@ -285,9 +285,9 @@ pub(crate) async fn propose(
     let change = change.map_err(|why| Error::refused(Code::Internal, why.to_string()))?;
     let request = |after, deadline_ms| Propose { deadline_ms, forwarded: false, after };
     let (connection, (proposed, updates)) = if may_be_repeated {
-        core.ask_until(0, request, change, deadline).await?
+        core.ask_until(request, change, deadline).await?
     } else {
-        Box::pin(core.ask_one_at_a_time(0, request, change, deadline)).await?
+        Box::pin(core.ask_one_at_a_time(request, change, deadline)).await?
     };
     core.verify(&connection).await;
     take(core, &connection, &updates);

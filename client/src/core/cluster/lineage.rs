@@ -53,8 +53,8 @@ impl VerifiedMapLineage {
     }
 }
 
-/// Returns a number that identifies the node's process. A node of minor protocol version 0 sends no
-/// such number, so each connection to it counts as a new process.
+/// Returns a number that identifies the node's process. If the node has sent no such number, each
+/// connection to it counts as a new process.
 fn process_identity(connection: &Connection) -> u128 {
     connection
         .introduction()
@@ -198,14 +198,12 @@ impl ClientCore {
             connection.exchange(&request, Bytes::new(), deadline, most).await
         };
         let mut is_current = false;
-        if may_be_behind && connection.welcome().minor >= MetaSync::MINOR {
+        if may_be_behind {
             match sync(NO_UPDATES).await {
                 Ok(_) => is_current = true,
                 Err(RequestError::Failure(failure)) if failure.meta_index >= before => {}
                 Err(_) => return None,
             }
-        } else if may_be_behind && get(NO_UPDATES).await?.0.index < before {
-            return None;
         }
         let none = MetaIndex(0);
         let whole = if is_current { sync(none).await.ok()?.1 } else { get(none).await?.1 };

@@ -20,8 +20,6 @@ use super::{
     renewal::VersionRenewal,
 };
 
-/// A client counts as idle if it has neither issued nor adopted a version for this many ns.
-const IDLE_AFTER_NS: u64 = 1_000_000_000;
 /// A writer's batch normally gets a new version whenever a point is added. It keeps its version if
 /// that is at most this many ns old, because no other write can have begun and been acknowledged in
 /// so short a time.
@@ -54,7 +52,6 @@ impl ShardVersions {
 /// A write whose caller has no result yet.
 struct UnfinishedWrite {
     versions: ShardVersions,
-    was_idle: bool,
 }
 
 pub(super) struct WriteOrder {
@@ -97,22 +94,21 @@ impl WriteOrder {
 
     /// Opens a write, and returns its ticket.
     pub(super) fn begin(&mut self, wall: u64, is_batch: bool) -> u64 {
-        let was_idle = wall.saturating_sub(self.clock.last().0) > IDLE_AFTER_NS;
-        let ticket = self.append(wall, was_idle);
+        let ticket = self.append(wall);
         if !is_batch {
             self.after_direct = self.tickets;
         }
         ticket
     }
 
-    fn append(&mut self, wall: u64, was_idle: bool) -> u64 {
+    fn append(&mut self, wall: u64) -> u64 {
         let from = self.clock.last();
         let ticket = self.tickets;
         let version = self.clock.next(wall);
         self.leaps.note(VersionLeap { from, to: version, ticket }, self.irreplaceable_up_to);
         self.tickets += 1;
         let versions = ShardVersions { highest: version, pinned_versions: Vec::new() };
-        self.open.insert(ticket, UnfinishedWrite { versions, was_idle });
+        self.open.insert(ticket, UnfinishedWrite { versions });
         ticket
     }
 
@@ -206,10 +202,6 @@ impl WriteOrder {
         self.versions(ticket).filter(|versions| !versions.pinned_versions.is_empty())
     }
 
-    pub(super) fn was_idle(&self, ticket: u64) -> bool {
-        self.open.get(&ticket).is_some_and(|open| open.was_idle)
-    }
-
     pub(super) const fn takes_more(&self, ticket: u64) -> bool {
         ticket >= self.after_direct
     }
@@ -221,9 +213,9 @@ impl WriteOrder {
         if version > self.highest_adopted && wall <= version.0.saturating_add(FRESH_VERSION_NS) {
             return ticket;
         }
-        let was_idle = self.was_idle(ticket);
+
         self.end(ticket);
-        self.append(wall, was_idle)
+        self.append(wall)
     }
 
     pub(super) fn send(&mut self, ticket: u64) -> Version {

@@ -5,7 +5,7 @@
 //! change it.
 
 use bytes::Bytes;
-use quorate_protocol::message::{ReadClock, ReadTimes};
+use quorate_protocol::message::ReadTimes;
 use quorate_transport::{connection::Connection, env::Clock};
 use tokio::time::Instant;
 
@@ -31,26 +31,11 @@ impl ClusterTimeReading {
         clock: &dyn Clock,
         deadline: Instant,
     ) -> Option<Self> {
-        let minor = node.welcome().minor;
-        let asked = clock.steady_ns();
-        if minor >= ReadTimes::MINOR {
-            let (said, _) = node.request(&ReadTimes {}, Bytes::new(), deadline).await.ok()?;
-            let median = said.clock.median_ns;
-            let floor = said.floor_ns;
-            return Some(Self {
-                median,
-                floor,
-                majority_time: floor.max(said.trusted_ns),
-                requested_at: asked,
-            });
-        }
-        let median = if minor >= ReadClock::MINOR {
-            node.request(&ReadClock {}, Bytes::new(), deadline).await.ok()?.0.median_ns
-        } else {
-            // Nodes of the first release report no time, so use this machine's clock.
-            clock.wall_ns()
-        };
-        Some(Self { median, floor: 0, majority_time: median, requested_at: asked })
+        let requested_at = clock.steady_ns();
+        let (said, _) = node.request(&ReadTimes {}, Bytes::new(), deadline).await.ok()?;
+        let floor = said.floor_ns;
+        let majority_time = floor.max(said.trusted_ns);
+        Some(Self { median: said.clock.median_ns, floor, majority_time, requested_at })
     }
 
     /// The time against which the node checks versions, `age` ns after it was asked.

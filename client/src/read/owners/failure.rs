@@ -126,12 +126,6 @@ impl OwnerFailure {
         Self { is_only_down: refusal.is_none(), ..Self::new(Code::Unavailable, reason, outlook) }
     }
 
-    /// The owner speaks a protocol version that lacks the request.
-    pub(crate) fn too_old(core: &ClientCore, node: NodeId) -> Self {
-        let reason = format!("node {} is too old for this request", core.name_of(node));
-        Self::new(Code::Unsupported, reason, RetryOutlook::Hopeless)
-    }
-
     /// Adds the reason of an `earlier` failure to this one, so that an owner that is down does not
     /// hide why another owner has refused.
     pub(crate) fn after(mut self, earlier: &Self) -> Self {

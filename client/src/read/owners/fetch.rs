@@ -57,9 +57,6 @@ pub(super) async fn fetch<R: PagedRequest>(
     let node = page.node;
     let size = page.bytes;
     let connection = core.connection(node).ok_or_else(|| OwnerFailure::down(core, node))?;
-    if connection.welcome().minor < request.since() {
-        return Err(OwnerFailure::too_old(core, node));
-    }
 
     let failed = |error| OwnerFailure::failed(core, node, &error);
     let unreadable = |what: &str| OwnerFailure::unreadable(core, node, what);
@@ -133,7 +130,7 @@ async fn open<R: PagedRequest>(
     metrics::counter!("quorate_client_query_pages_total").increment(1);
     let request = request.for_page(page);
     let deadline = Instant::now() + STREAM_TIMEOUT;
-    let cut = page.cut.filter(|_| R::IS_CUT && connection.welcome().minor >= Select::CUT_MINOR);
+    let cut = page.cut.filter(|_| R::IS_CUT);
     match (page.epoch, cut) {
         (None, None) => connection.open_stream(&request, Bytes::new(), deadline).await,
         (Some(epoch), None) => connection.open_stream_with(&request, &epoch, deadline).await,

@@ -42,17 +42,10 @@ pub(in crate::read) trait PagedRequest:
     /// The data of one series in a page.
     type Entry: Send + 'static;
 
-    /// The first minor version of the protocol that supports this request.
-    const SINCE: u16;
     /// Whether an entry is complete once it is parsed. Otherwise the next frame may add to it.
     const HAS_WHOLE_ENTRIES: bool;
     /// Whether nodes cut large entries into pieces.
     const IS_CUT: bool = false;
-
-    /// The first minor version of the protocol that supports all features used in this request.
-    fn since(&self) -> u16 {
-        Self::SINCE
-    }
 
     /// The request for one page of one shard.
     fn for_page(&self, page: &PageParameters) -> Self;

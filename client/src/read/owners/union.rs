@@ -80,7 +80,7 @@ pub(in crate::read) fn readers(
 }
 
 /// Assigns each shard to as many of its preferred owners as the level requires. Returns `None` if
-/// there are too few, or if one of them is down or too old.
+/// there are too few, or if one of them is down.
 fn assign<'s>(
     shards: &'s [ShardReadPlan],
     excluded: &[NodeId],
@@ -97,11 +97,7 @@ fn assign<'s>(
             assigned.entry(*node).or_default().push(shard);
         }
     }
-    let knows_op = |node: &NodeId| {
-        core.connection(*node)
-            .is_some_and(|connection| connection.welcome().minor >= ListUnion::MINOR)
-    };
-    assigned.keys().all(knows_op).then_some(assigned)
+    assigned.keys().all(|node| core.connection(*node).is_some()).then_some(assigned)
 }
 
 impl ShardSeriesReader for UnionReader {
@@ -159,7 +155,6 @@ impl PageScheduling for UnionReader {
 impl PagedRequest for ListUnion {
     type Entry = Bytes;
 
-    const SINCE: u16 = Self::MINOR;
     const HAS_WHOLE_ENTRIES: bool = true;
 
     fn for_page(&self, page: &PageParameters) -> Self {

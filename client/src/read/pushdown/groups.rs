@@ -40,7 +40,7 @@ use crate::{
         Reduced, SeriesWindows,
         gather::MIN_GATHERED_SHARDS,
         outline,
-        owners::{QuorumReader, budget::PageBudget, needs_scan},
+        owners::{QuorumReader, budget::PageBudget},
         plan::{ShardReadPlan, plan},
         query::{Query, compile, encoded_bytes},
         series::{PageScheduling, QueryReadPlan, ShardSeriesReader},
@@ -255,7 +255,7 @@ impl ShardSeriesReader for GroupByReader {
                         series: self.series,
                     })?;
                 }
-                Err(error) if !needs_scan(&error) => return Err(error),
+                Err(error) => return Err(error),
                 _ => {
                     self.read_series(UnreadTimeRange { shard, times, after, series: self.series })?
                 }

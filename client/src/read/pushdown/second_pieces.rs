@@ -15,7 +15,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use quorate_protocol::select::{Condition, Content, Evaluator, Output, Selection, SeriesAnswer};
 
-use super::{EvaluationSite, ShardAnswerReader};
+use super::ShardAnswerReader;
 use crate::{
     error::{Error, MAX_QUERY_BYTES, QueryError},
     read::query::encoded_bytes,
@@ -58,7 +58,7 @@ impl SecondPieces {
         let matcher = evaluator.matcher();
         let Output::Rows { limit: 0, .. } = &whole.output else { return Ok(None) };
         let Content::Rows(rows) = &first.content else { return Ok(None) };
-        let EvaluationSite::Pushed(compared) = &mut all.source else { return Ok(None) };
+        let compared = &mut all.compared;
 
         // The request for several series is sent without a condition. So it can include only series
         // whose tags alone satisfy the query's condition, which means that all their rows match.

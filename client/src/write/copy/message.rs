@@ -14,7 +14,7 @@ use quorate_protocol::{
     code::Code,
     consistency::Level,
     id::{MetaIndex, NodeId},
-    message::{HintAnswer, Mark, OrderedWrite, Write, Written},
+    message::{HintAnswer, Mark, OrderedWrite, OrderedWritten, Write, Written},
 };
 use tokio::time::Instant;
 
@@ -159,16 +159,10 @@ pub(super) async fn write(
     core.note_request();
     let bytes = part.bytes.clone();
     let deadline = requirements.deadline;
-    let reply = if connection.welcome().minor >= OrderedWrite::MINOR {
-        let request = OrderedWrite { write: request, is_ahead: part.is_ahead };
-        let reply = connection.request(&request, bytes, deadline).await;
-        reply.map(|(answer, covered)| (answer.written, Some(answer.ahead), covered))
-    } else {
-        let reply = connection.request(&request, bytes, deadline).await;
-        reply.map(|(written, covered)| (written, None, covered))
-    };
+    let request = OrderedWrite { write: request, is_ahead: part.is_ahead };
+    let reply = connection.request(&request, bytes, deadline).await;
 
-    let (written, ahead, covered) = reply.map_err(|error| {
+    let (OrderedWritten { written, ahead }, covered) = reply.map_err(|error| {
         if let (RequestError::Protocol(_), Some(peer)) = (&error, &peer) {
             // An unreadable answer means that this connection can no longer be trusted.
             peer.evict(&connection);
@@ -183,10 +177,10 @@ pub(super) async fn write(
         refusal
     })?;
 
-    let highest = written.highest_version.max(ahead.unwrap_or_default());
+    let highest = written.highest_version.max(ahead);
     core.versions.observe_reported(highest, &connection, deadline).await;
     core.observe(written.highest_version, written.meta_index);
-    part.reported.add(written.highest_version, ahead);
+    part.reported.add(ahead);
     part.note_rows(node, &written, &covered);
     let has_stored = written.copy.is_some_and(|copy| copy.error.is_none());
     part.is_stored.fetch_or(has_stored, Ordering::Relaxed);

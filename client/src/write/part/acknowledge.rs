@@ -19,7 +19,7 @@ impl AckCollector {
     pub(super) fn final_version(&self, caller: &WaitingWrite) -> Version {
         let OutgoingPart { shard, version, reported, .. } = &*self.part;
         let given = self.requirements.least_version.max(*version);
-        caller.ticket.as_ref().map_or(given, |ticket| ticket.settle(*shard, *version, reported))
+        caller.ticket.as_ref().map_or(given, |ticket| ticket.settle(*shard, reported))
     }
 
     /// The same rows with another version.

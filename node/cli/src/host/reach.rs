@@ -10,12 +10,12 @@ use futures_util::future::join_all;
 use quorate_certs::Invitation;
 use quorate_client::{Client, Code, Env, Error, admin::Dialler};
 use quorate_node::{endpoint::BindError, start::StandIn};
-use quorate_protocol::{map::Node, message::Relay};
+use quorate_protocol::map::Node;
 use quorate_status::{STATUS_TIMEOUT, Survey, cannot_reach};
 use tokio::time::{Instant, sleep};
 
 use super::HostDirectory;
-use crate::{fail::Fail, tell, tell_with_help};
+use crate::{fail::Fail, tell};
 
 /// For how long a direction may fail before the node has joined, and afterwards.
 const TIMEOUT_BEFORE_JOIN: Duration = Duration::from_secs(6);
@@ -81,22 +81,6 @@ pub(super) async fn before_joining(
         Fail::failed(why).help(format!("{name} has not joined, so repeat this command afterwards"))
     })?;
 
-    let map = client.map();
-    let admin = client.admin();
-    let is_old =
-        |node: &&Node| admin.minor_version(node.id).is_some_and(|minor| minor < Relay::MINOR);
-    for Node { name: old, .. } in map.active_nodes().filter(is_old) {
-        tell_with_help(
-            &format!(
-                "warning: {old} runs an earlier version, and cannot check that it reaches {name} \
-                 at {advertised}"
-            ),
-            &[&format!(
-                "a firewall on this host must let that UDP port in from every source port, or \
-                 writes through {old} may fail"
-            )],
-        );
-    }
     Ok(())
 }
 

@@ -9,8 +9,6 @@
 //! Invariant: the command succeeds only after the cluster has confirmed the change, which it does
 //! once the node's vote is dropped.
 
-mod released;
-
 use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
@@ -138,10 +136,9 @@ async fn leave(client: &Client, args: &LeaveArgs) -> Result<(NodeId, u64), Fail>
         check_quorums_remain(client, node).await?;
     }
 
-    let compare = !args.yes && !spread_on_released_nodes(client, node, &args.node).await?;
     let handed = hand_on::transfer(client, node, args.timeout).await.map_err(down)?;
     hand_on::check_none_left(handed, &args.node)?;
-    take_out(client, node, compare).await?;
+    take_out(client, node, !args.yes).await?;
     Ok((node, handed.moved))
 }
 
@@ -243,18 +240,6 @@ async fn check_quorums_remain(client: &Client, node: NodeId) -> Result<(), Fail>
     Err(if voters_up > voters_down { refusal.help("--yes leaves anyway") } else { refusal })
 }
 
-/// Does the copying from here if a running member is too old to do it. Returns whether it did.
-async fn spread_on_released_nodes(client: &Client, node: NodeId, name: &str) -> Result<bool, Fail> {
-    let members = client.admin().cluster_status(STATUS_TIMEOUT).await?.members;
-    let up = || members.iter().filter_map(|(id, answer)| Some((*id, answer.as_ref().ok()?)));
-    // Only nodes of protocol 1.3 and later report comparisons.
-    if up().all(|(_, answer)| answer.comparisons.is_some()) {
-        return Ok(false);
-    }
-    released::spread(client, node, name, &up().map(|(id, _)| id).collect()).await?;
-    Ok(true)
-}
-
 /// Removes a node once other owners have its points.
 async fn leave_after_copying(client: &Client, node: NodeId) -> Result<(), Error> {
     let mut spinner = WaitSpinner::new();
@@ -275,17 +260,7 @@ async fn leave_after_copying(client: &Client, node: NodeId) -> Result<(), Error>
 
 /// Removes a node without a comparison.
 async fn leave_at_once(client: &Client, node: NodeId) -> Result<(), Error> {
-    match client.admin().change_metadata(Change::Leave { node }).await {
-        // A cluster that may have members of protocol 1.0 knows only `LeaveNode`, and compares
-        // nothing for it.
-        Err(error)
-            if matches!(error.code(), Code::Unsupported | Code::Malformed | Code::NotReady) =>
-        {
-            client.admin().change_metadata(Change::LeaveNode { node }).await?
-        }
-        result => result?,
-    };
-    Ok(())
+    client.admin().change_metadata(Change::Leave { node }).await.map(drop)
 }
 
 fn has_left(client: &Client, node: NodeId) -> bool {

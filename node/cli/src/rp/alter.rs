@@ -137,11 +137,8 @@ async fn apply(client: &Client, args: &AlterPolicyArgs, changes: Vec<Change>) ->
         // the retention.
         let is_valid = retention
             .is_none_or(|retention| retention == 0 || RETENTION_RANGE_NS.contains(&retention));
-        if is_auto && is_valid && !client.admin().let_groups_grow(old.id).await? {
-            return Err(Fail::failed(
-                "shard groups can grow only when every node runs 0.1.6 or later",
-            )
-            .help("'quorate status' shows the versions"));
+        if is_auto && is_valid {
+            client.admin().change_metadata(Change::LetGroupsGrow { policy: old.id }).await?;
         }
         let warnings = if args.default {
             LeftBehindWarnings::of_default(client, database(&map, &args.database)?, &old.name).await

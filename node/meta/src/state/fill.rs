@@ -7,15 +7,11 @@ use quorate_protocol::{
     deletion::Deletion,
     grant::{MAX_CLIENTS, MAX_GRANTS},
     map::{ClusterMap, Database},
-    schema::{
-        MAX_FIELDS, MAX_FIELDS_AT_FIRST, MAX_MEASUREMENTS, MAX_MEASUREMENTS_AT_FIRST,
-        MAX_NAME_BYTES,
-    },
+    schema::{MAX_FIELDS, MAX_MEASUREMENTS, MAX_NAME_BYTES},
     token::MAX_TOKENS,
 };
 
 use super::{
-    Change,
     definitions::{self, MAX_BYTES, MAX_CERTIFICATES, MAX_JOBS},
     deletions::{self, DeletionRules},
     policies::MAX_POLICIES,
@@ -25,7 +21,6 @@ use super::{
 /// A limit is reported once this percentage of it is used.
 const WARNING_PERCENT: u128 = 80;
 
-const UPGRADE_ADVICE: &str = "upgrade every node, which raises the limit";
 const DROP_NAMES: &str = "remove those that you do not need with DROP MEASUREMENT";
 
 /// The limits that are nearly reached. Each has the kind of its notice (a warning for operators),
@@ -34,21 +29,12 @@ const DROP_NAMES: &str = "remove those that you do not need with DROP MEASUREMEN
 pub struct NearlyFull(pub Vec<(&'static str, u128, String)>);
 
 impl NearlyFull {
-    /// Measures all limits of a map, in time linear in its fields. `all_speak` tests the members'
-    /// minor version, on which some limits depend.
-    pub fn of(map: &ClusterMap, all_speak: impl Fn(u16) -> bool) -> Self {
+    /// Measures all limits of a map, in time linear in its fields.
+    pub fn of(map: &ClusterMap) -> Self {
         let mut found = Self::default();
-        found.check_deletions(map, all_speak(Deletion::SHARED_MINOR));
-        let fields = if all_speak(Change::AllowManyFields.minor()) {
-            (MAX_FIELDS, "remove those that you do not need with 'quorate drop-field'")
-        } else {
-            (MAX_FIELDS_AT_FIRST, UPGRADE_ADVICE)
-        };
-        let measurements = if all_speak(Change::AllowManyMeasurements.minor()) {
-            (MAX_MEASUREMENTS, DROP_NAMES)
-        } else {
-            (MAX_MEASUREMENTS_AT_FIRST, UPGRADE_ADVICE)
-        };
+        found.check_deletions(map);
+        let fields = (MAX_FIELDS, "remove those that you do not need with 'quorate drop-field'");
+        let measurements = (MAX_MEASUREMENTS, DROP_NAMES);
         for database in &map.databases {
             found.check_database(map, database, measurements, fields);
         }
@@ -87,15 +73,11 @@ impl NearlyFull {
         }
     }
 
-    fn check_deletions(&mut self, map: &ClusterMap, are_shared: bool) {
-        let (rules, way_out) = if are_shared {
-            (DeletionRules::Shared, deletions::way_out(map))
-        } else {
-            (DeletionRules::First, UPGRADE_ADVICE.to_owned())
-        };
+    fn check_deletions(&mut self, map: &ClusterMap) {
+        let way_out = deletions::way_out(map);
         let heaviest = map.deletions.iter().map(|set| set.shared_weight()).max().unwrap_or(0);
         for (keeper, (used, most)) in [
-            ("the cluster", deletions::cluster_weight(map, rules)),
+            ("the cluster", deletions::cluster_weight(map, DeletionRules::Shared)),
             ("one database", (heaviest, Deletion::MAX_TOTAL_WEIGHT)),
         ] {
             self.check("limit_deletions", used, (most, way_out.as_str()), || {

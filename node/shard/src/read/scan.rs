@@ -29,9 +29,6 @@ use crate::{
     error::{ScanError, ShardError},
 };
 
-/// The minor version of the protocol from which peers accept sparse rows as bundles.
-pub const BUNDLES_MINOR: u16 = 6;
-
 /// Some rows of a series. A large series comes in several of these, in the order of time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SeriesRows {

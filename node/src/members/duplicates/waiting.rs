@@ -16,11 +16,8 @@ use std::{
 };
 
 use quorate_memory::MutexExt;
-use quorate_protocol::{hello::INTRODUCED, id::NodeId};
-use quorate_transport::{
-    connection::{Dialer, Local},
-    pool::PeerHandle,
-};
+use quorate_protocol::id::NodeId;
+use quorate_transport::connection::{Dialer, Local};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
@@ -212,10 +209,6 @@ pub(crate) async fn before_serving(
 /// Asks the members and the node's `former` address. Returns `None` once a member admits this
 /// process, or all are silent.
 async fn first_sign(cx: &NodeContext, former: &str) -> Option<DuplicateEvidence> {
-    let is_introduced = |peer: &PeerHandle| {
-        peer.connection().is_some_and(|connection| connection.welcome().minor >= INTRODUCED)
-    };
-
     let deadline = Instant::now() + PROBE_TIMEOUT;
     let mut changes = cx.pool.changes();
     let mut probe = pin!(at_former_address(cx, former));
@@ -225,7 +218,7 @@ async fn first_sign(cx: &NodeContext, former: &str) -> Option<DuplicateEvidence>
         if let Some(why) = refusal_by_peers(&peers) {
             return Some(DuplicateEvidence::Refusal(why));
         }
-        if peers.iter().any(is_introduced) {
+        if peers.iter().any(|peer| peer.connection().is_some()) {
             return None;
         }
 

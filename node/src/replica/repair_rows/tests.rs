@@ -178,7 +178,6 @@ async fn rows_enter_a_shard_only_where_a_write_might_and_other_owners_can_ask_fo
     assert_eq!(take(OWN, rows(key(true), &[1_500], 7)).await, Err(Code::GroupClosing));
     take(OWN, rows(key(true), &[1_499], 7)).await.unwrap();
 
-    assert!(connection.welcome().minor >= Compare::MINOR.max(Pull::MINOR));
     let slice = |key: &Bytes| Slice { first: series_hash(key), last: series_hash(key) };
     let meta_index = MetaIndex(1_001);
     let mut compare = Compare {

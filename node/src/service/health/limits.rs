@@ -11,7 +11,7 @@ use std::{
 };
 
 use quorate_memory::MutexExt;
-use quorate_protocol::{hello::MINOR, id::MetaIndex, map::ClusterMap, message::Notice};
+use quorate_protocol::{id::MetaIndex, map::ClusterMap, message::Notice};
 use tokio::time::Instant;
 
 use crate::{limits::ServerLimits, meta::NearlyFull, notice::notice, service::NodeServices};
@@ -35,8 +35,8 @@ impl LimitWatch {
 #[derive(Default)]
 struct MeasuredLimits {
     at: Option<Instant>,
-    /// The index of the map, and the highest minor version that all its members spoke.
-    basis: (MetaIndex, Option<u16>),
+    /// The index of the map that was measured.
+    index: MetaIndex,
     metadata: NearlyFull,
     own: NearlyFull,
     rises: CountRises,
@@ -78,11 +78,9 @@ impl NodeServices {
         let mut known = self.limit_watch.0.locked();
         if known.at.is_none_or(|at| at.elapsed() >= MEASURE_INTERVAL) {
             let map = self.cx.meta.map();
-            // The highest minor version that all members speak. Some limits depend on it.
-            let spoken = (0..=MINOR).rfind(|minor| self.cx.meta.all_speak(&map, *minor));
-            if known.basis != (map.index, spoken) {
-                known.basis = (map.index, spoken);
-                known.metadata = NearlyFull::of(&map, |minor| Some(minor) <= spoken);
+            if known.index != map.index {
+                known.index = map.index;
+                known.metadata = NearlyFull::of(&map);
                 known.rises.measure(&map);
             }
             known.own = self.nearly_full_groups(&map);

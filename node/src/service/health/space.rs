@@ -66,8 +66,7 @@ impl NodeServices {
             .policies()
             .filter_map(|policy| policy.group_at(now))
             .filter(|group| group.shards.iter().any(|shard| shard.owners.contains(&self.cx.node)));
-        let node = map
-            .name_of(own.find_map(|group| group_end::needed_to_end(&self.cx, map, group, &down))?);
+        let node = map.name_of(own.find_map(|group| group_end::needed_to_end(map, group, &down))?);
         Some(format!(". The current shard group cannot end while node {node} is down: start it"))
     }
 

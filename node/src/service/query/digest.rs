@@ -13,13 +13,7 @@ use crate::{replica::digest, service::NodeServices, session::ReplySink, shard::C
 impl NodeServices {
     /// Sends the digests of all buckets. If the asker names an epoch, they must count for a quorum,
     /// as a read would.
-    pub(crate) async fn digest(
-        &self,
-        request: Digest,
-        epoch: Option<Epoch>,
-        minor: u16,
-        reply: ReplySink,
-    ) {
+    pub(crate) async fn digest(&self, request: Digest, epoch: Option<Epoch>, reply: ReplySink) {
         let Digest { shard, meta_index, from, to, .. } = request;
         // Only clients wait for a seat. Nodes ask for their repairs, which must never wait for the
         // reads of clients.
@@ -31,8 +25,7 @@ impl NodeServices {
         }
 
         if epoch.is_some()
-            && let Err(failure) =
-                self.readable_in(shard, meta_index, (None, from, to), epoch, minor).await
+            && let Err(failure) = self.readable_in(shard, meta_index, (None, from, to), epoch).await
         {
             return reply.fail(failure).await;
         }

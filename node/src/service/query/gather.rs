@@ -23,7 +23,7 @@ use tokio::task::coop::unconstrained;
 use super::{EncodedCondition, page::read_chunk_bytes};
 use crate::{
     service::NodeServices,
-    session::{Peer, ReplySink},
+    session::ReplySink,
     shard::{Class, FirstPage, FirstPages, Lease, Selecting, Wanted},
 };
 
@@ -37,8 +37,7 @@ const UNLEASED_BYTES: usize = 16 << 10;
 /// A request that has been checked.
 struct CheckedRequest {
     meta_index: MetaIndex,
-    /// The reader's minor version.
-    minor: u16,
+
     measurement: Option<Bytes>,
     times: Range<i64>,
     mode: GatherMode,
@@ -58,7 +57,6 @@ impl CheckedRequest {
         encoded: EncodedCondition,
         lease: Lease,
         cut: usize,
-        minor: u16,
     ) -> Result<Self, SelectionError> {
         let page_bytes = read_chunk_bytes(request.limit, 0).min(Gather::MAX_LIMIT as usize);
         let pages = |wanted, answer_bytes| {
@@ -94,21 +92,15 @@ impl CheckedRequest {
                 (measurement, from..to, GatherMode::Outlines { digest })
             }
         };
-        Ok(Self { meta_index: request.meta_index, minor, measurement, times, mode, _lease: lease })
+        Ok(Self { meta_index: request.meta_index, measurement, times, mode, _lease: lease })
     }
 }
 
 impl NodeServices {
     /// Streams a section for each shard of the request.
-    pub(crate) async fn gather(
-        &self,
-        peer: &Peer,
-        mut request: Gather,
-        cut: Option<u32>,
-        mut reply: ReplySink,
-    ) {
+    pub(crate) async fn gather(&self, mut request: Gather, cut: Option<u32>, mut reply: ReplySink) {
         let shards = std::mem::take(&mut request.shards);
-        let checked = match self.begin_gather(request, cut, shards.len(), peer.minor).await {
+        let checked = match self.begin_gather(request, cut, shards.len()).await {
             Ok(Some(checked)) => checked,
             Ok(None) => {
                 let mut skipped = BytesMut::new();
@@ -149,7 +141,6 @@ impl NodeServices {
         request: Gather,
         cut: Option<u32>,
         shards: usize,
-        minor: u16,
     ) -> Result<Option<CheckedRequest>, Failure> {
         if shards > Gather::MAX_SHARDS {
             let detail = format!("a request may name at most {} shards", Gather::MAX_SHARDS);
@@ -172,7 +163,7 @@ impl NodeServices {
             Question::Select { selection, .. } if !Selecting::heeds_cut(selection) => None,
             _ => cut,
         });
-        let compile = move || CheckedRequest::new(request, encoded, lease, cut, minor);
+        let compile = move || CheckedRequest::new(request, encoded, lease, cut);
         let checked = if bytes == 0 {
             compile()
         } else {
@@ -242,12 +233,12 @@ impl NodeServices {
         checked: &CheckedRequest,
         shards: &[(ShardId, Option<Epoch>)],
     ) -> Vec<Option<Option<Bytes>>> {
-        let CheckedRequest { meta_index, minor, measurement, times, .. } = checked;
+        let CheckedRequest { meta_index, measurement, times, .. } = checked;
         let passes = |&(shard, epoch): &(ShardId, Option<Epoch>)| {
             let wanted = (measurement.as_deref(), times.start, times.end);
             // Poll the checks only once. `unconstrained` keeps tokio's task budget from making them
             // look pending.
-            let checks = self.readable_in(shard, *meta_index, wanted, epoch, *minor);
+            let checks = self.readable_in(shard, *meta_index, wanted, epoch);
             matches!(unconstrained(checks).now_or_never(), Some(Ok(()))).then_some(shard)
         };
         let readable: Vec<_> = shards.iter().map(passes).collect();

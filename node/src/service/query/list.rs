@@ -54,13 +54,7 @@ impl PageSource for Listing {
 
 impl NodeServices {
     /// Streams a list of names. If the reader names an epoch, the shard must be in that epoch.
-    pub(crate) async fn names(
-        &self,
-        request: List,
-        epoch: Option<Epoch>,
-        minor: u16,
-        reply: ReplySink,
-    ) {
+    pub(crate) async fn names(&self, request: List, epoch: Option<Epoch>, reply: ReplySink) {
         let List { shard, meta_index, measurement, condition, listed, after, limit } = request;
         let encoded = EncodedCondition::new(&condition);
         let bytes = read_chunk_bytes(limit, 0);
@@ -68,7 +62,7 @@ impl NodeServices {
         drop(condition);
 
         let wanted = (measurement.as_deref(), i64::MIN, i64::MAX);
-        let checked = self.readable_in(shard, meta_index, wanted, epoch, minor).await;
+        let checked = self.readable_in(shard, meta_index, wanted, epoch).await;
         let access = match checked.and_then(|()| self.access(shard)) {
             Ok(access) => access,
             Err(failure) => return reply.fail(failure).await,

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     service::NodeServices,
-    session::{Peer, ReplySink},
+    session::ReplySink,
     shard::{Access, ListQuestion, ScanError, TimeSlice, UnionListing},
 };
 
@@ -59,8 +59,8 @@ impl PageSource for UnionListing {
 
 impl NodeServices {
     /// Streams a page of the union of the shards' names.
-    pub(crate) async fn list_union(&self, peer: &Peer, request: ListUnion, reply: ReplySink) {
-        let shards = match self.admit_union(&request, peer.minor).await {
+    pub(crate) async fn list_union(&self, request: ListUnion, reply: ReplySink) {
+        let shards = match self.admit_union(&request).await {
             Ok(shards) => shards,
             Err(failure) => return reply.fail(failure).await,
         };
@@ -82,8 +82,8 @@ impl NodeServices {
         self.stream(seat, PageBuilder::new(after, limit, 0), begin, reply).await;
     }
 
-    /// Admits a read of each shard. `minor` is the reader's minor version.
-    async fn admit_union(&self, request: &ListUnion, minor: u16) -> Result<Vec<Access>, Failure> {
+    /// Admits a read of each shard.
+    async fn admit_union(&self, request: &ListUnion) -> Result<Vec<Access>, Failure> {
         if request.shards.len() > ListUnion::MAX_SHARDS {
             let detail = format!("a request may name at most {} shards", ListUnion::MAX_SHARDS);
             return Err(self.cx.failure(Code::TooLarge, detail));
@@ -93,7 +93,7 @@ impl NodeServices {
         let wanted = (request.measurement.as_deref(), i64::MIN, i64::MAX);
         let mut admitted = Vec::with_capacity(request.shards.len());
         for &(shard, epoch) in &request.shards {
-            let checks = self.readable_in(shard, request.meta_index, wanted, epoch, minor);
+            let checks = self.readable_in(shard, request.meta_index, wanted, epoch);
             // Poll the checks only once. `unconstrained` keeps tokio's task budget from making them
             // look pending.
             let Some(checked) = unconstrained(checks).now_or_never() else {

@@ -14,7 +14,7 @@ use super::page::{PageBuilder, PageEntry};
 use crate::{
     service::NodeServices,
     session::ReplySink,
-    shard::{BUNDLES_MINOR, RepairScan, ScanFilter, SeriesRows},
+    shard::{RepairScan, ScanFilter, SeriesRows},
 };
 
 /// Some rows of a series, encoded as blocks that fit into frames.
@@ -58,17 +58,11 @@ impl PageEntry for PulledBlocks {
 
 impl NodeServices {
     /// Streams the answer to a pull. Unlike a client's read, it does not wait for a *seat*, which
-    /// is a reservation of memory. `minor` is the minor protocol version of the requesting node.
-    pub(crate) async fn pull(
-        &self,
-        request: Pull,
-        compresses: bool,
-        minor: u16,
-        mut reply: ReplySink,
-    ) {
+    /// is a reservation of memory.
+    pub(crate) async fn pull(&self, request: Pull, compresses: bool, mut reply: ReplySink) {
         // The page has a limit in bytes, and none in rows.
         let mut page = PageBuilder::new(None, request.limit, 0).compressed(compresses);
-        let mut scan = match self.begin_pull(request, minor >= BUNDLES_MINOR).await {
+        let mut scan = match self.begin_pull(request).await {
             Ok(scan) => scan,
             Err(failure) => return reply.fail(failure).await,
         };
@@ -101,10 +95,11 @@ impl NodeServices {
 
     /// Checks that this node holds the shard, and starts the scan. `takes_bundles` says whether the
     /// requesting node accepts *bundles*: some fields of a sparse series, with only their rows.
-    async fn begin_pull(&self, request: Pull, takes_bundles: bool) -> Result<RepairScan, Failure> {
+    async fn begin_pull(&self, request: Pull) -> Result<RepairScan, Failure> {
         let Pull { shard, meta_index, from, to, slice, after, .. } = request;
         self.cx.held(shard, meta_index).await?;
-        let filter = ScanFilter { from, to, slice, after, takes_bundles, ..ScanFilter::default() };
+        let filter =
+            ScanFilter { from, to, slice, after, takes_bundles: true, ..ScanFilter::default() };
         let scan = self.shards.repair_scan(shard, filter).await;
         scan.map_err(|error| self.replicas.shard_failure(&error))
     }

@@ -15,8 +15,8 @@ use super::{
 };
 use crate::{
     service::NodeServices,
-    session::ReplySink,
-    shard::{self, BUNDLES_MINOR, ScanError, ScanFilter, SeriesParts, TimeSlice},
+    session::{Peer, ReplySink},
+    shard::{self, ScanError, ScanFilter, SeriesParts, TimeSlice},
 };
 
 impl PageEntry for SeriesParts {
@@ -77,16 +77,20 @@ impl NodeServices {
     /// Streams the answer to a scan. If the reader names an epoch, the shard must be in that epoch.
     pub(crate) async fn scan(
         &self,
+        peer: &Peer,
         request: Scan,
         epoch: Option<Epoch>,
-        minor: u16,
         reply: ReplySink,
     ) {
         let Scan { shard, meta_index, measurement, tags, fields, from, to, after, limit, rows } =
             request;
 
         let wanted = (measurement.as_deref(), from, to);
-        let checked = self.readable_in(shard, meta_index, wanted, epoch, minor).await;
+        let checked = if peer.is_minimal() {
+            self.readable_without_epoch(shard, meta_index, wanted).await
+        } else {
+            self.readable_in(shard, meta_index, wanted, epoch).await
+        };
         let access = match checked.and_then(|()| self.access(shard)) {
             Ok(access) => access,
             Err(failure) => return reply.fail(failure).await,
@@ -95,7 +99,7 @@ impl NodeServices {
         let condition = EncodedCondition::of_tags(&tags);
         let page_bytes = read_chunk_bytes(limit, rows);
         let seat = self.shards.seat(class_of(after.as_ref()), page_bytes, condition.compiled_bytes);
-        let takes_bundles = minor >= BUNDLES_MINOR;
+        let takes_bundles = !peer.is_minimal();
         let filter = ScanFilter {
             measurement,
             fields,

@@ -85,14 +85,14 @@ impl NodeServices {
         request: Select,
         epoch: Option<Epoch>,
         cut: Option<u32>,
-        minor: u16,
+
         reply: ReplySink,
     ) {
         let Select { shard, meta_index, mut selection, digest, after, limit } = request;
         let encoded = EncodedCondition::new(&std::mem::take(&mut selection.condition));
 
         let wanted = (selection.measurement.as_deref(), selection.from, selection.to);
-        let checked = self.readable_in(shard, meta_index, wanted, epoch, minor).await;
+        let checked = self.readable_in(shard, meta_index, wanted, epoch).await;
         let access = match checked.and_then(|()| self.access(shard)) {
             Ok(access) => access,
             Err(failure) => return reply.fail(failure).await,

@@ -14,7 +14,7 @@ use quorate_protocol::{
     change::Change,
     id::{GroupId, NodeId, ShardId},
     map::{ClusterMap, ShardPlace},
-    message::{Failure, Load, MakeWish},
+    message::{Failure, Load},
     restore::Unfinished,
 };
 use tokio::time::Instant;
@@ -69,9 +69,7 @@ async fn would_be_avoided(shared: &MoveCoordinator, map: &ClusterMap) -> bool {
     let members = map.active_nodes().count();
     let has_choice = map.policies().any(|policy| (policy.replication as usize) < members);
     let has_room = |load: &Load| load.free_bytes.is_none_or(|free| free >= load.reserved_bytes);
-    has_choice
-        && shared.cx.meta.all_speak(map, MakeWish::MINOR)
-        && shared.loads(map, Instant::now() + ANSWER_TIMEOUT).await.values().any(has_room)
+    has_choice && shared.loads(map, Instant::now() + ANSWER_TIMEOUT).await.values().any(has_room)
 }
 
 /// Tries to end each group of `wanted_ends`, and returns the first failure.

@@ -23,7 +23,7 @@ use quorate_protocol::{
     boxed,
     code::Close,
     frame::{Frame, FrameError, Message},
-    hello::{ALPN, Hello, INTRODUCED, Introduction, MINOR, Welcome},
+    hello::{ALPN, Hello, Introduction, MINIMAL_MINOR, MINOR, OLDEST_MINOR, Welcome},
     id::{ClusterId, NodeId},
     message::Failure,
     succession::Kin,
@@ -254,7 +254,7 @@ impl Dialer {
         self.introduction.store(Arc::new(introduction));
     }
 
-    /// The introduction that is sent to peers whose minor version supports it.
+    /// The introduction that is sent to peers.
     #[must_use]
     pub fn introduction(&self) -> Arc<Introduction> {
         self.introduction.load_full()
@@ -454,7 +454,7 @@ impl Dialer {
         let offer = self.env.sockets.neighbours().and_then(|all| DirectOffer::new(all, &quic));
         let Local { minor, cluster, node } = local;
         let hello = Hello { minor, features: 0, cluster, node, expect };
-        let introduction = (minor >= INTRODUCED).then(|| self.introduction());
+        let introduction = (minor != MINIMAL_MINOR).then(|| self.introduction());
         let answer = match lanes.first_mut() {
             Some((writer, reader)) => {
                 exchange_hello(writer, reader, &hello, introduction.as_deref()).await
@@ -492,11 +492,8 @@ impl Dialer {
         self.met(welcome.cluster);
         check(&welcome, &identity, local, expect, addr)
             .map_err(|(code, error)| refuse(code, error))?;
-        let introduction = if welcome.minor >= INTRODUCED {
-            answer.message_with_more::<Welcome, Introduction>().map_err(unread)?.1
-        } else {
-            None
-        };
+        let (_, introduction) =
+            answer.message_with_more::<Welcome, Introduction>().map_err(unread)?;
 
         let own_certificate = tls.credentials.chain().first().cloned();
         let own_certificate = own_certificate.unwrap_or_else(|| CertificateDer::from(Vec::new()));
@@ -618,6 +615,9 @@ fn check(
             welcome.minor, local.minor
         );
         return Err((Close::Protocol, ConnectError::Garbled { addr, detail }));
+    }
+    if welcome.minor < OLDEST_MINOR.min(local.minor) {
+        return Err((Close::Version, ConnectError::Version { addr }));
     }
     if !local.is_ours(welcome.cluster) {
         let detail = match local.cluster.kin(welcome.cluster) {

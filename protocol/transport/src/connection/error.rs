@@ -143,7 +143,9 @@ impl ConnectError {
             Self::Protocol { addr } => {
                 format!("{addr} does not speak this protocol's major version")
             }
-            Self::Version { addr } => format!("{addr} refused this protocol's minor version"),
+            Self::Version { addr } => {
+                format!("{addr} has no version of the protocol in common with us")
+            }
             Self::WrongCluster { addr, detail } => {
                 format!("{addr} belongs to another cluster: {detail}")
             }
@@ -183,7 +185,10 @@ impl ConnectError {
             Self::CertificateRefused { .. } => {
                 "issue one with `quorate certs` from the CA of the node's cluster"
             }
-            Self::Protocol { .. } | Self::Version { .. } => "upgrade the older side",
+            Self::Protocol { .. } => "upgrade the older side",
+            Self::Version { .. } => {
+                "upgrade the older side; a cluster of 0.1.8 or earlier must stop all its nodes for that"
+            }
             Self::WrongNode { .. } => "is its address in the metadata out of date?",
             Self::Refused { .. } => "retry later",
             _ => return None,

@@ -15,12 +15,9 @@ use bytes::Bytes;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     frame::Frame,
-    message::{Cancel, Follow, Request},
+    message::{Cancel, Request},
 };
-use tokio::{
-    sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot},
-    time::{Instant, timeout_at},
-};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::task::TaskTracker;
 
 use super::{Connection, ConnectionState, Lost, NotSent, Reply, RequestError, reply};
@@ -42,10 +39,6 @@ pub(super) struct StreamingCalls {
     queued: Notify,
     /// The places of the calls that the peer counts as requests.
     request_slots: Arc<Semaphore>,
-    /// Whether the peer stops counting a call before it sends the first answer.
-    is_apart: bool,
-    /// With an earlier peer, the stream takes one of these slots.
-    stream_slots: Arc<Semaphore>,
     tasks: TaskTracker,
 }
 
@@ -80,19 +73,16 @@ impl Connection {
     /// stream, so `listener` must not block.
     ///
     /// # Errors
-    /// See [`RequestError`]. A peer before minor version 5 counts these calls as requests, so they
-    /// get only a quarter of its slots. The error is [`NotSent::Full`] if none of those is free at
-    /// `deadline`.
+    /// See [`RequestError`].
     pub async fn listen<R: Request>(
         &self,
         request: &R,
-        deadline: Instant,
         mut listener: impl FnMut(Reply<R>) -> ControlFlow<()> + Send + 'static,
     ) -> Result<(), RequestError> {
         let mut frame = Frame::new(0, request, Bytes::new())
             .and_then(|frame| frame.head().map(|_| frame))
             .map_err(|error| RequestError::NotSent(NotSent::Invalid(error.to_string())))?;
-        let slots = Some(self.slots_of_call(deadline).await?);
+        let slots = Some(self.slots_of_call().await?);
         let listener: FrameListener = Box::new(move |frame| match reply::<R>(frame) {
             Ok(reply) => listener(reply).map_break(Ok),
             Err(error) => ControlFlow::Break(Err(error)),
@@ -117,17 +107,9 @@ impl Connection {
     }
 
     /// Waits until the peer has room for one more call. Losing the connection frees all slots.
-    async fn slots_of_call(
-        &self,
-        deadline: Instant,
-    ) -> Result<[OwnedSemaphorePermit; 2], RequestError> {
+    async fn slots_of_call(&self) -> Result<[OwnedSemaphorePermit; 2], RequestError> {
         let full = || RequestError::NotSent(NotSent::Full);
-        let counted = Arc::clone(&self.streaming_calls.request_slots).acquire_owned();
-        let counted = if self.streaming_calls.is_apart {
-            counted.await
-        } else {
-            timeout_at(deadline, counted).await.map_err(|_| full())?
-        };
+        let counted = Arc::clone(&self.streaming_calls.request_slots).acquire_owned().await;
         let request = Arc::clone(&self.request_slots).acquire_owned().await;
         // The semaphores are never closed.
         Ok([counted.map_err(|_| full())?, request.map_err(|_| full())?])
@@ -135,28 +117,17 @@ impl Connection {
 }
 
 impl StreamingCalls {
-    /// The calls to a peer of this minor version that takes so many requests.
-    pub(super) fn new(
-        minor: u16,
-        requests: usize,
-        streams: &Arc<Semaphore>,
-        tasks: &TaskTracker,
-    ) -> Arc<Self> {
-        let is_apart = minor >= Follow::APART;
-        let counted = (requests / if is_apart { 16 } else { 4 }).max(1);
+    /// The calls to a peer that takes so many requests. It counts a call as a request until its
+    /// first answer.
+    pub(super) fn new(requests: usize, tasks: &TaskTracker) -> Arc<Self> {
+        let counted = (requests / 16).max(1);
         Arc::new(Self {
             table: Mutex::default(),
             queued: Notify::new(),
             request_slots: Arc::new(Semaphore::new(counted)),
-            is_apart,
-            stream_slots: Arc::clone(streams),
+
             tasks: tasks.clone(),
         })
-    }
-
-    /// Whether the peer has streams and slots for endless answers, beside those for requests.
-    pub(super) const fn is_apart(&self) -> bool {
-        self.is_apart
     }
 
     /// Tells the peer to end a call, and returns its caller, unless that has happened before.
@@ -174,7 +145,6 @@ impl StreamingCalls {
     /// Carries the calls until the stream fails, and then ends them all. The next call opens
     /// another stream.
     async fn run(self: Arc<Self>, opener: StreamOpener, state: Arc<ConnectionState>) {
-        let _slot = if self.is_apart { None } else { self.stream_slots.acquire().await.ok() };
         let error = match opener.open().await {
             Ok((writer, reader)) => tokio::select! {
                 biased;
@@ -229,9 +199,7 @@ impl StreamingCalls {
     fn hand_over(&self, frame: &Frame) {
         let mut table = self.table.locked();
         let Some(open) = table.open.get_mut(&frame.id) else { return };
-        if self.is_apart {
-            open.slots = None;
-        }
+        open.slots = None;
         let flow = open.caller.as_mut().map(|(listener, _)| listener(frame));
         let outcome = flow.and_then(ControlFlow::break_value);
         let caller = match (frame.more(), &outcome) {

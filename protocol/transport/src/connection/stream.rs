@@ -101,8 +101,7 @@ impl Connection {
             // The semaphores are never closed. If the connection is lost, the opener reports it.
             let (share, slots) = match (is_query(op), is_endless(op)) {
                 (true, _) => (Some(&self.query_slots), &self.stream_slots),
-                (_, true) if self.streaming_calls.is_apart() => (None, &self.subscription_slots),
-                (_, true) => (Some(&self.subscription_slots), &self.stream_slots),
+                (_, true) => (None, &self.subscription_slots),
                 _ => (None, &self.stream_slots),
             };
             let share = match share {
