@@ -43,6 +43,7 @@ mod command {
 
 /// The promises to earlier releases.
 mod compatibility {
+    mod minimal_client;
     mod oversized;
     mod released_paths;
     mod releases;

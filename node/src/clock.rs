@@ -153,7 +153,6 @@ impl ClusterClock {
                     clocks.push(reading.wall_ns.saturating_add(since));
                     error_ns = error_ns.max(reading.error_ns);
                 }
-
                 None => unknown += 1,
             }
         }

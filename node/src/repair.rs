@@ -160,7 +160,6 @@ async fn request_repair(
     task: RepairTask,
 ) -> Result<(Repaired, FailedOwners), ReconcileError> {
     let connection = cx.connection(owner).ok_or(ReconcileError::Down)?;
-
     // An owner whose disk hangs keeps reporting progress, so the idle timeout alone would never
     // fire.
     let repaired = follow_repair(cx, &connection, task);

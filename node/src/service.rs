@@ -193,7 +193,6 @@ impl Service for NodeService {
         addresses::seen(&self.services.cx, peer);
         let node = peer.node;
         let minor = peer.minor;
-
         if node != NodeId(0) && self.services.cx.meta.is_news(node, minor) {
             let services = Arc::clone(&self.services);
             self.services
@@ -244,7 +243,7 @@ impl Service for NodeService {
             // Like `stream!`, for requests that carry the epoch of their shard after the body.
             macro_rules! stream_in_epoch {
                 ($request:ty, $answer:ident $(, $peer:expr)?) => {
-match request.message_with_more::<$request, Epoch>() {
+                    match request.message_with_more::<$request, Epoch>() {
                         Ok((body, epoch)) => services.$answer($($peer,)? body, epoch, reply).await,
                         Err(error) => reply.fail(malformed(&services, &error)).await,
                     }

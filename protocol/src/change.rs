@@ -168,7 +168,7 @@ pub enum Change {
     /// If the member is running, the other owners first pull the points that only this member has.
     /// While they do, the change is refused with `NotReady`, and the caller should ask again. It is
     /// refused with `Invalid` if no other owner of a shard can pull now. [`Change::Leave`] skips
-    /// the pulling, and nodes of protocol 1.2 and earlier always skip it.
+    /// the pulling.
     LeaveNode {
         /// The member.
         node: NodeId,

@@ -62,7 +62,7 @@ pub enum Definition {
     /// that no access was revoked since the first such restore.
     StillNew,
     /// A note that a policy allows shard groups of several weeks while they hold little data, or
-    /// that it once did. Clients before protocol 1.7 do not get this.
+    /// that it once did.
     #[doc(hidden)]
     Growth {
         /// The database.

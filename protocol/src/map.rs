@@ -85,7 +85,7 @@ pub struct ClusterMap {
     #[serde(skip)]
     pub wishes: Arc<Wishes>,
     /// The field lists of the policies that have their own, ascending by policy. They are sent
-    /// separately from the map, and only to clients of protocol 1.4 or later.
+    /// separately from the map, and never to a minimal client.
     #[serde(skip)]
     pub schemas: Vec<Arc<PolicySchema>>,
     /// Users, continuous queries and subscriptions, ascending by key. Only nodes hold this list.

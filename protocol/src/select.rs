@@ -6,9 +6,8 @@
 //! aggregates the selected rows of many series into [`Table`]s instead.
 //!
 //! Invariant: the evaluator is the only definition of what a selection means. Usually a node runs
-//! it on its stored rows. If the owners disagree, or are too old to evaluate the selection, the
-//! client fetches their rows, merges them and runs the evaluator itself. The answer is the same
-//! either way.
+//! it on its stored rows. If the owners disagree, the client fetches their rows, merges them and
+//! runs the evaluator itself. The answer is the same either way.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

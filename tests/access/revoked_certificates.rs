@@ -68,86 +68,71 @@ async fn users(client: &Client) -> Vec<String> {
 #[test]
 #[ignore = "slow"]
 fn a_node_that_was_away_commits_nothing_for_a_revoked_certificate() {
-    // A leader of minor 4 does not know whose request it gets.
-    for minor in [5, 4] {
-        simulated(async {
-            let mut cluster = Cluster::simulated(3, 6400 + u64::from(minor)).await;
-            let client = cluster.client().await;
-            let ids = cluster.ids();
-            let away = roles(&cluster, &client).await.1;
-            let others: Vec<_> = ids.iter().copied().filter(|id| *id != away).collect();
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 6405).await;
+        let client = cluster.client().await;
+        let ids = cluster.ids();
+        let away = roles(&cluster, &client).await.1;
+        let others: Vec<_> = ids.iter().copied().filter(|id| *id != away).collect();
 
-            for id in others.iter().filter(|_| minor < 5) {
-                cluster.set_minor(*id, minor);
-                cluster.stop(*id).await;
-                cluster.restart(*id).await;
-                cluster.wait_healthy(&client, &ids).await;
+        let admin = cluster.client_credentials("former");
+        let node = cluster.node_credentials("n9");
+        let raws =
+            [&admin, &node].map(|credentials| Raw::new(cluster.client_env(), credentials.clone()));
+        let asker = raws[0].connect(&client.map(), away).await;
+        let joiner = raws[1].connect(&client.map(), away).await;
+
+        for id in &others {
+            cluster.net().partition(host(*id), host(away));
+        }
+        sleep(Duration::from_secs(1)).await;
+        leader(&client, &others).await;
+
+        let direct = Raw::new(cluster.client_env(), cluster.client_credentials("boss"));
+        let direct = direct.connect(&client.map(), leader(&client, &others).await).await;
+        for revoked in [&admin, &node] {
+            let change = Change::Define { edit: revocation(revoked) };
+            while propose(&direct, &change).await.is_none() {
+                sleep(Duration::from_millis(100)).await;
             }
+        }
 
-            let admin = cluster.client_credentials("former");
-            let node = cluster.node_credentials("n9");
-            let raws = [&admin, &node]
-                .map(|credentials| Raw::new(cluster.client_env(), credentials.clone()));
-            let asker = raws[0].connect(&client.map(), away).await;
-            let joiner = raws[1].connect(&client.map(), away).await;
-
-            for id in &others {
-                cluster.net().partition(host(*id), host(away));
+        // Requests keep coming while the node finds its leader.
+        let mut requests = tokio::task::JoinSet::new();
+        for round in 0..100_u8 {
+            if round == 10 {
+                cluster.net().heal_all();
             }
-            sleep(Duration::from_secs(1)).await;
-            leader(&client, &others).await;
+            let name = format!("back{round}");
+            let hash = [round; 32];
+            let user = new_admin(&name);
+            let token = Change::CreateToken {
+                name,
+                hash,
+                admin: true,
+                all: Access::ALL,
+                databases: Vec::new(),
+            };
 
-            let direct = Raw::new(cluster.client_env(), cluster.client_credentials("boss"));
-            let direct = direct.connect(&client.map(), leader(&client, &others).await).await;
-            for revoked in [&admin, &node] {
-                let change = Change::Define { edit: revocation(revoked) };
-                while propose(&direct, &change).await.is_none() {
-                    sleep(Duration::from_millis(100)).await;
-                }
-            }
+            let asker = Arc::clone(&asker);
+            let joiner = Arc::clone(&joiner);
+            requests.spawn(async move {
+                let addr = "10.9.9.9:7100".to_owned();
+                let join =
+                    Join { addr, zone: None, instance: 9, forwarded_for: None, deadline_ms: 5_000 };
+                let join = joiner.request(&join, Bytes::new(), Instant::now() + TIME_LIMIT);
+                let _ = tokio::join!(propose(&asker, &user), propose(&asker, &token), join);
+            });
+            sleep(Duration::from_millis(20)).await;
+        }
 
-            // Requests keep coming while the node finds its leader.
-            let mut requests = tokio::task::JoinSet::new();
-            for round in 0..100_u8 {
-                if round == 10 {
-                    cluster.net().heal_all();
-                }
-                let name = format!("back{round}");
-                let hash = [round; 32];
-                let user = new_admin(&name);
-                let token = Change::CreateToken {
-                    name,
-                    hash,
-                    admin: true,
-                    all: Access::ALL,
-                    databases: Vec::new(),
-                };
-
-                let asker = Arc::clone(&asker);
-                let joiner = Arc::clone(&joiner);
-                requests.spawn(async move {
-                    let addr = "10.9.9.9:7100".to_owned();
-                    let join = Join {
-                        addr,
-                        zone: None,
-                        instance: 9,
-                        forwarded_for: None,
-                        deadline_ms: 5_000,
-                    };
-                    let join = joiner.request(&join, Bytes::new(), Instant::now() + TIME_LIMIT);
-                    let _ = tokio::join!(propose(&asker, &user), propose(&asker, &token), join);
-                });
-                sleep(Duration::from_millis(20)).await;
-            }
-
-            requests.join_all().await;
-            cluster.wait_healthy(&client, &ids).await;
-            assert_eq!(users(&client).await, [""; 0], "minor {minor}");
-            assert_eq!(client.admin().tokens(TIME_LIMIT).await.unwrap(), [], "minor {minor}");
-            assert!(client.map().member_named("n9").is_none(), "minor {minor}");
-            cluster.finish().await;
-        });
-    }
+        requests.join_all().await;
+        cluster.wait_healthy(&client, &ids).await;
+        assert_eq!(users(&client).await, [""; 0]);
+        assert_eq!(client.admin().tokens(TIME_LIMIT).await.unwrap(), []);
+        assert!(client.map().member_named("n9").is_none());
+        cluster.finish().await;
+    });
 }
 
 #[test]

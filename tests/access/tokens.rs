@@ -13,7 +13,6 @@ use quorate_protocol::{
     change::Change,
     code::Code,
     grant::GrantScope,
-    hello::MINOR,
     id::{MetaIndex, NodeId},
     message::{TokenList, Tokens},
     token::LOCK,
@@ -28,7 +27,7 @@ use quorate_tests::harness::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
-    time::{Instant, sleep},
+    time::Instant,
 };
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
@@ -248,29 +247,11 @@ fn only_admins_make_and_revoke_tokens() {
 }
 
 #[test]
-fn no_token_is_made_before_every_node_knows_them_and_then_all_keep_them() {
+fn all_nodes_keep_the_tokens_and_one_that_joins_gets_them() {
     simulated(async {
         let (mut cluster, admin) = two_databases(314).await;
         let last = NodeId(3);
-        cluster.stop(last).await;
-        cluster.set_minor(last, Tokens::MINOR - 1);
-        cluster.restart(last).await;
-        cluster.wait_up(&admin, &ALL).await;
-
-        // Until its peers have heard from it, it counts as what it was.
-        sleep(TIME_LIMIT).await;
-        let early = admin.create_token("early", &only("mine", Access::WRITE)).await;
-        assert_eq!(early.map(drop).unwrap_err().code(), Code::Unsupported);
-
-        cluster.stop(last).await;
-        cluster.set_minor(last, MINOR);
-        cluster.restart(last).await;
-        cluster.wait_up(&admin, &ALL).await;
-        wait_for("a token", TIME_LIMIT, async || {
-            let made = admin.create_token("tel", &only("mine", Access::WRITE)).await;
-            made.map(drop).map_err(|error| error.to_string())
-        })
-        .await;
+        admin.create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
 
         for node in ALL {
             cluster.stop(node).await;

@@ -1,18 +1,14 @@
-//! Shards of both formats in one cluster: when format 2 begins, and how copies, backups and
-//! restores cross between them.
+//! Shards of format 2: how their files and their sparse rows are copied, backed up and restored.
 //!
-//! Invariant: a node that announces minor 5 stands for one of 0.1.4, so it must never have a file
-//! of format 2.
+//! Only earlier releases write format 1, so `compatibility::releases` converts their archives.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
-use quorate_backup::Error;
 use quorate_client::{Client, Level, Point, WriteOptions, admin::Conversion, error::Code};
 use quorate_protocol::{
     hash::Slice,
-    hello::MINOR,
     id::{NodeId, ShardId},
     map::Wish,
     message::Pull,
@@ -28,9 +24,8 @@ use quorate_tests::harness::{
     observe::{TIME_LIMIT, compared, create_database, equal, export, wait_until},
     raw::Raw,
 };
-use quorate_transport::image::Download;
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::{DAY, back_up, count, files, lines, named, plan, put, restore, wait_finished};
 
@@ -52,79 +47,8 @@ fn newest_shard(client: &Client) -> ShardId {
     client.map().shards().map(|place| place.shard.id).max().unwrap()
 }
 
-/// Restarts the third node with another version, and waits until all nodes have heard of that.
-async fn restart_as(cluster: &mut Cluster, client: &Client, minor: u16) {
-    cluster.stop(NODES[2]).await;
-    cluster.set_minor(NODES[2], minor);
-    cluster.restart(NODES[2]).await;
-    cluster.wait_healthy(client, &NODES).await;
-    for node in NODES {
-        let takes = async || client.admin().check_shard_format(2, Some(node)).await.is_ok();
-        wait_until("the news", async || takes().await == (minor == MINOR)).await;
-    }
-}
-
 #[test]
-fn format_2_waits_for_the_last_member_and_finished_shards_wait_for_their_conversion() {
-    simulated(async {
-        let mut cluster = Cluster::simulated_with(plan(3), 7501).await;
-        let client = cluster.client().await;
-        let dir = TempDir::new().unwrap();
-        let convert =
-            async |shard, node| client.admin().convert_shard(shard, node, TIME_LIMIT).await;
-        restart_as(&mut cluster, &client, 5).await;
-        create_database(&client, DATABASE, 3).await;
-        put(&client, OLD, 0..200, 0).await;
-        let finished = newest_shard(&client);
-        put(&client, EPOCH, 0..200, 0).await;
-        let open = newest_shard(&client);
-        wait_finished(&client).await;
-        for node in NODES {
-            let refusal = convert(finished, node).await.unwrap_err();
-            let text = refusal.to_string();
-            assert!(text.contains("n3") && text.contains("upgrade"), "{text}");
-            assert_eq!(refusal.code(), Code::Unsupported);
-        }
-        back_up(&client, &dir).await;
-        assert!(files(dir.path()).iter().all(|(path, file)| {
-            path.extension().is_some_and(|extension| extension == "image" || extension == "rows")
-                || format_of(file) < 4
-        }));
-
-        restart_as(&mut cluster, &client, MINOR).await;
-        sleep(Duration::from_secs(5)).await;
-        assert_eq!((formats(&cluster, finished), formats(&cluster, open)), ([1; 3], [1; 3]));
-        assert_eq!(convert(open, NODES[0]).await.unwrap(), Conversion::Unfinished);
-        put(&client, EPOCH, 200..210, 0).await;
-        wait_until("folds", async || formats(&cluster, open) == [2; 3]).await;
-
-        let all = lines(&client, DATABASE).await;
-        assert!(matches!(convert(finished, NODES[0]).await, Ok(Conversion::Done { .. })));
-        assert_eq!(convert(finished, NODES[0]).await.unwrap(), Conversion::NotNeeded);
-        assert_eq!(formats(&cluster, finished), [2, 1, 1]);
-        equal(&client).await.unwrap();
-        assert!(export(&client, DATABASE, Some(NODES[0])).await.unwrap() == all);
-
-        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
-        for (minor, node, offered) in [(5, 0, None), (5, 1, Some(1)), (MINOR, 0, Some(2))] {
-            raw.set_minor(minor);
-            let map = client.map();
-            let node = NODES[node];
-            let download = Download::begin(raw.connect(&map, node).await, finished, map.index);
-            assert_eq!(download.await.unwrap().map(|download| download.format()), offered);
-        }
-
-        // The image of format 1 has the same digest, so it stays in use.
-        back_up(&client, &dir).await;
-        assert_eq!(count(&dir, "image"), 1);
-        restore(&client, dir.path(), named("copy")).await.unwrap();
-        assert!(lines(&client, "copy").await == all);
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn once_an_earlier_node_has_joined_format_2_travels_as_rows_and_its_backup_waits() {
+fn new_shards_have_format_2_and_travel_as_files() {
     simulated(async {
         let gauges = Gauges::install();
         let mut cluster = Cluster::simulated_with(plan(1), 7502).await;
@@ -135,36 +59,32 @@ fn once_an_earlier_node_has_joined_format_2_travels_as_rows_and_its_backup_waits
         wait_finished(&client).await;
         let shard = newest_shard(&client);
         let all = lines(&client, DATABASE).await;
+        let conversion = client.admin().convert_shard(shard, NODES[0], TIME_LIMIT).await;
+        assert_eq!(conversion.unwrap(), Conversion::NotNeeded);
+        let later = client.admin().check_shard_format(3, None).await.unwrap_err();
+        assert_eq!(later.code(), Code::Unsupported);
+
         back_up(&client, &dir).await;
         let mut records = files(dir.path());
         records.retain(|path, _| path.extension().is_some_and(|extension| extension != "image"));
         assert_eq!(records.values().map(|file| format_of(file)).collect::<Vec<_>>(), [4, 4]);
+        restore(&client, dir.path(), named("copy")).await.unwrap();
+        assert_eq!(gauges.count("quorate_shard_images_installed_total"), 1);
+        assert!(lines(&client, "copy").await == all);
 
-        // The second node would know the format, but the cluster is mixed.
-        cluster.set_minor(NODES[2], 5);
         for _ in 0..2 {
             cluster.join().await;
         }
         cluster.wait_healthy(&client, &NODES).await;
-        let policy = client.map().shards().next().unwrap().policy.id;
+        let policy = client.map().shard(shard).unwrap().policy.id;
         client.admin().wish(Wish::Copies { policy, copies: 3 }).await.unwrap();
         for node in NODES {
             let own = async || export(&client, DATABASE, Some(node)).await;
             wait_until("a copy", async || own().await.is_ok_and(|own| own == all)).await;
         }
-        assert_eq!(formats(&cluster, shard), [2, 1, 1]);
-        assert_eq!(gauges.count("quorate_shard_images_installed_total"), 0);
+        assert_eq!(formats(&cluster, shard), [2; 3]);
+        assert_eq!(gauges.count("quorate_shard_images_installed_total"), 3);
         equal(&client).await.unwrap();
-
-        let refusal = restore(&client, dir.path(), named("copy")).await.unwrap_err();
-        assert!(matches!(refusal, Error::NeedsUpgrade { format: 2, .. }), "{refusal:?}");
-        assert!(refusal.to_string().contains("n3"), "{refusal}");
-        assert_eq!(client.map().databases.len(), 1);
-
-        restart_as(&mut cluster, &client, MINOR).await;
-        restore(&client, dir.path(), named("copy")).await.unwrap();
-        assert_eq!(gauges.count("quorate_shard_images_installed_total"), 1);
-        assert!(lines(&client, "copy").await == all);
         cluster.finish().await;
     });
 }

@@ -1,5 +1,5 @@
-//! `usage` finds what takes the space: each series once, with nodes down or old, within grants, and
-//! as the disk says.
+//! `usage` finds what takes the space: each series once, with nodes down, within grants, and as the
+//! disk says.
 
 use std::{ops::Range, process::Command, time::Duration};
 
@@ -48,7 +48,7 @@ fn counts(usage: &DatabaseUsage) -> Vec<Counts<'_>> {
 }
 
 #[test]
-fn series_count_once_across_shards_and_copies_also_with_nodes_down_or_old() {
+fn series_count_once_across_shards_and_copies_also_with_nodes_down() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 3901).await;
         let client = cluster.client().await;
@@ -67,21 +67,18 @@ fn series_count_once_across_shards_and_copies_also_with_nodes_down_or_old() {
         assert_eq!(counts(&usage), expected);
         assert!(usage.unmeasured.is_empty() && usage.uncounted_nodes.is_empty(), "{usage:?}");
 
-        let [old, down, last] = [1, 2, 3].map(NodeId);
-        cluster.stop(old).await;
-        cluster.set_minor(old, 2);
-        cluster.restart(old).await;
-        cluster.wait_up(&client, &[old, down, last]).await;
+        let [down, others @ ..] = [1, 2, 3].map(NodeId);
         cluster.stop(down).await;
         let usage = client.admin().database_usage("m").await.unwrap();
         assert_eq!(counts(&usage), expected);
-        assert_eq!(usage.uncounted_nodes, [old, down].map(|node| client.map().name_of(node)));
+        assert_eq!(usage.uncounted_nodes, [client.map().name_of(down)]);
 
-        cluster.stop(last).await;
+        for node in others {
+            cluster.stop(node).await;
+        }
         tokio::time::sleep(Duration::from_secs(5)).await;
         let usage = client.admin().database_usage("m").await.unwrap();
         assert_eq!((usage.measurements.len(), usage.unmeasured.len()), (0, usage.shards));
-        assert!(usage.unmeasured[0].1.contains("earlier release"), "{usage:?}");
     });
 }
 

@@ -198,6 +198,14 @@ fn the_data_of_ad405003_opens_whole_with_its_users_queries_and_types() {
 async fn check_conversion(cluster: &Processes) {
     let before = cluster.quorate(&["export", "metrics"]).await.stdout;
     std::fs::write(cluster.root().join("before.lp"), before).unwrap();
+    let backup = cluster.root().join("both-formats");
+    let backup = backup.to_str().unwrap();
+    let succeed = async |words: &[&str]| {
+        let ended = cluster.quorate(words).await;
+        assert_eq!(ended.code, Some(0), "{ended:?}");
+    };
+    succeed(&["backup", backup, "--database", "metrics"]).await;
+
     let ended = cluster.quorate(&["shard", "convert", "--json"]).await;
     assert_eq!(ended.code, Some(0), "{ended:?}");
     let copies = ended.stdout.lines().map(|line| serde_json::from_str(line).unwrap());
@@ -216,6 +224,12 @@ async fn check_conversion(cluster: &Processes) {
     check_export(cluster, &["metrics", "--rp", "weekly"], "weekly.lp").await;
     let again = cluster.quorate(&["shard", "convert"]).await;
     assert!(again.code == Some(0) && again.stdout.starts_with("converted 0 copies"), "{again:?}");
+
+    // The next snapshot builds on the files from before the conversion.
+    succeed(&["backup", backup, "--database", "metrics"]).await;
+    succeed(&["restore", backup, "--database", "metrics", "--as", "converted"]).await;
+    check_export(cluster, &["converted"], "before.lp").await;
+    succeed(&["db", "drop", "converted", "--yes"]).await;
 }
 
 #[test]

@@ -3,8 +3,8 @@
 
     tests/compatibility/rolling_upgrade.py OLD NEW
 
-The cluster goes up and back before its last node. Then it goes up for good, and converts its shards. The commands and
-gateways of both releases write at quorum all the while. OLD is 0.1.1 or later. If a check fails, the logs are kept.
+The cluster goes up and back before its last node. Then it goes up for good. The commands and gateways of both
+releases write at quorum all the while. OLD is 0.1.9 or later. If a check fails, the logs are kept.
 
 Invariant: no write fails, and every read at quorum has all values that were acknowledged before it, and none that were deleted.
 """
@@ -30,15 +30,9 @@ from pathlib import Path
 from typing import Any
 
 NODES = ["n1", "n2", "n3"]
-# The protocol's minor versions that brought InfluxQL with deletions, users with continuous queries, drops in one policy, and
-# format 2 of shards.
-DELETIONS, USERS, POLICY_DROPS, SHARD_FORMAT = 3, 4, 5, 6
-GROWN_GROUPS = 7
 HOSTS, ROWS = 20, 20
 # The first second of each host. They lie in enough shards for a new client to ask for unions of names.
 STARTS = [1_700_000_000 - host % 3 * 365 * 86_400 for host in range(HOSTS)]
-# The points of a shard that is finished before the last node is upgraded, and that nothing changes afterwards.
-ARCHIVE = "\n".join(f"old v={row}i {1_600_000_000 + row}000000000" for row in range(ROWS))
 # The longest wait for anything, in seconds.
 PATIENCE = 180
 ENV = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE")}
@@ -144,8 +138,6 @@ class Trial:
 
     def __init__(self, cluster: Cluster, old: Path, new: Path) -> None:
         self.cluster, self.old, self.new = cluster, old, new
-        self.minor = 0
-        self.has_query = False
         self.numbers = itertools.count()
         # The points of `stored` change only between the checks. Those of `load` arrive at any time.
         self.stored = {f"stored,host=h{host} v={row}i {STARTS[host] + row}000000000" for host in range(HOSTS) for row in range(ROWS)}
@@ -202,16 +194,12 @@ class Trial:
             run("certs", "node", "--dir", "pki", "--name", name)
             assert cluster.start_node(name, self.old), f"{name} did not start"
         run("status", "--wait", "healthy", "--members", "3")
-        self.minor = int(self.status()["nodes"][0]["protocol"].split(".")[1])
         run("db", "create", "metrics", "--replication", "3")
         self.write(self.old, "metrics", "\n".join(self.stored))
         self.write(self.old, "metrics", "spare a=1i,b=1i 1")
         self.stored.add("spare a=1i,b=1i 1")
-        run("db", "create", "archive", "--replication", "3")
-        self.write(self.old, "archive", ARCHIVE)
         cluster.token = run("token", "create", "sender", "--database", "metrics", "--role", "read", "--role", "write").strip()
-        if self.minor >= USERS:
-            self.create_users(self.old)
+        self.create_users(self.old)
         cluster.start_gateway("old-gateway", self.old)
         cluster.start_gateway("new-gateway", self.new)
 
@@ -225,7 +213,6 @@ class Trial:
         select = "SELECT count(v) AS n INTO coarse.counted FROM load GROUP BY time(10s)"
         self.cluster.run(release, "ql", "metrics", f"CREATE CONTINUOUS QUERY counting ON metrics BEGIN {select} END")
         self.cluster.run(release, "cq", "backfill", "metrics", "counting", "--from", "now-1h")
-        self.has_query = True
 
     def delete(self, release: Path) -> None:
         """Deletes the first series that is left."""
@@ -248,9 +235,7 @@ class Trial:
         for sender in self.senders:
             self.send(sender)
         wait_until("a hint", lambda: self.status()["hints"]["pending"])
-        # Once all nodes are upgraded, a deletion bars the way back.
-        if self.minor >= DELETIONS and self.old in cluster.releases.values():
-            self.delete(before)
+        self.delete(before)
         assert cluster.start_node(name, release), f"{name} did not start with {release}"
         cluster.settle(release)
         self.check_reads()
@@ -266,33 +251,19 @@ class Trial:
             assert acknowledged <= lines, f"{release} misses {sorted(acknowledged - lines)[:5]}"
             others = {line for line in lines if not line.startswith("load,")}
             assert others == self.stored, f"{release} differs in {sorted(others ^ self.stored)[:5]}"
-            if release == self.new or self.minor >= DELETIONS:
-                login = "viewer:second" if self.minor >= USERS else ""
-                series = self.cluster.select(release, "SELECT count(v) FROM stored GROUP BY host", login)
-                assert {one["tags"]["host"]: one["values"][0][1] for one in series} == counts, f"the gateway of {release}: {series}"
-                series = self.cluster.select(release, "SHOW TAG VALUES FROM stored WITH KEY = host", login)
-                assert [host for _, host in series[0]["values"]] == sorted(counts), f"the gateway of {release}: {series}"
+            series = self.cluster.select(release, "SELECT count(v) FROM stored GROUP BY host", "viewer:second")
+            assert {one["tags"]["host"]: one["values"][0][1] for one in series} == counts, f"the gateway of {release}: {series}"
+            series = self.cluster.select(release, "SHOW TAG VALUES FROM stored WITH KEY = host", "viewer:second")
+            assert [host for _, host in series[0]["values"]] == sorted(counts), f"the gateway of {release}: {series}"
 
     def check_metadata(self) -> None:
-        """Changes the metadata through both releases, and asks for the changes that the old nodes do not know."""
+        """Changes the metadata through both releases."""
         database = f"db{next(self.numbers)}"
         for creator, writer in [(self.old, self.new), (self.new, self.old)]:
             self.cluster.run(creator, "db", "create", database)
             self.write(writer, database, "m v=1i 1")
             assert self.cluster.run(creator, "export", database) == "m v=1i 1\n"
             self.cluster.run(self.new, "db", "drop", database, "--yes")
-        if self.old not in self.cluster.releases.values():
-            return
-        changes = [["shard", "convert"]] if self.minor < SHARD_FORMAT else []
-        if self.minor < POLICY_DROPS:
-            changes.append(["drop-field", "metrics", "spare", "b", "--rp", "autogen", "--yes"])
-        if self.minor < USERS:
-            changes.append(["ql", "CREATE USER early WITH PASSWORD 'third' WITH ALL PRIVILEGES"])
-        if self.minor < DELETIONS:
-            changes.append(["delete", "metrics", "--measurement", "spare", "--yes"])
-        for words in changes:
-            refusal = self.cluster.attempt(self.new, *words)
-            assert refusal.returncode == 1 and "upgrade" in refusal.stderr, f"{words}: {refusal.stdout}{refusal.stderr}"
 
     def check_replicas(self) -> None:
         """Compares each node's own copy with what was acknowledged. The load must have ended."""
@@ -305,42 +276,11 @@ class Trial:
         for name in NODES:
             wait_until(f"all values on {name}", partial(is_whole, name))
 
-    def wait_for_archive(self) -> None:
-        """Waits until a backup gets the shard of the archive as a file, which shows that it is finished."""
-
-        def is_finished() -> bool:
-            shutil.rmtree(self.cluster.work / "early", ignore_errors=True)
-            self.cluster.run(self.new, "backup", "early", "--database", "archive")
-            return any((self.cluster.work / "early/data").glob("*.image"))
-
-        wait_until("a finished shard", is_finished)
-
-    def check_conversion(self) -> None:
-        """Converts the archive. The backups of both releases restore it, and the old one refuses that of the new one."""
-        cluster, run = self.cluster, partial(self.cluster.run, self.new)
-        assert '"converted"' in run("shard", "convert", "archive", "--json"), "the upgrade has converted the archive"
-
-        def is_converted() -> bool:
-            return all(json.loads(line)["outcome"] == "not_needed" for line in run("shard", "convert", "archive", "--json").splitlines())
-
-        wait_until("all copies", is_converted)
-        for age, release in [("old", self.old), ("new", self.new)]:
-            cluster.run(release, "backup", age, "--database", "archive")
-            assert any((cluster.work / age / "data").glob("*.image")) == (age == "new"), f"the {age} backup has the wrong kind of files"
-            cluster.run(release, "restore", age, "--database", "archive", "--as", age)
-            assert cluster.run(self.old, "export", age) == ARCHIVE + "\n", f"the {age} backup differs"
-        for words in [["restore", "new"], ["backup", "new", "--database", "archive"]]:
-            refusal = cluster.attempt(self.old, *words)
-            assert refusal.returncode == 1 and "later version" in refusal.stderr, f"{words}: {refusal.stdout}{refusal.stderr}"
-
-    def use_new_features(self) -> None:
-        """Makes the changes that were refused while versions were mixed."""
+    def change_data(self) -> None:
+        """Deletes, drops a field, and raises the limit of fields."""
         self.delete(self.new)
         self.cluster.run(self.new, "drop-field", "metrics", "spare", "b", "--rp", "autogen", "--yes")
         self.stored ^= {"spare a=1i,b=1i 1", "spare a=1i 1"}
-        if self.minor < USERS:
-            self.create_users(self.new)
-            self.create_query(self.new)
         self.cluster.run(self.new, "db", "create", "wide")
         self.write(self.new, "wide", "m " + ",".join(f"f{number}=1i" for number in range(1_100)))
 
@@ -348,15 +288,6 @@ class Trial:
         """Waits until the continuous query has counted every point of the load, which must have ended."""
         total = partial(self.cluster.select, self.new, "SELECT sum(n) FROM coarse.counted", "viewer:second")
         wait_until("the continuous query", lambda: [one["values"][0][1] for one in total()] == [len(self.acknowledged)])
-
-    def check_no_way_back(self) -> None:
-        """The old program refuses a node's directory now, and the new one still opens it."""
-        name = NODES[-1]
-        self.cluster.stop(name)
-        self.cluster.start_node(name, self.old)
-        assert self.cluster.processes[name].wait(PATIENCE) != 0, "the old program ended without an error"
-        print("the old program says:", (self.cluster.work / f"{name}.log").read_text().splitlines()[-1])
-        assert self.cluster.start_node(name, self.new), f"{name} did not start again"
 
     def check_way_back(self) -> None:
         """An old program that has the same formats still opens a node's directory."""
@@ -370,27 +301,17 @@ class Trial:
         with self.load():
             print("up, and back before the last node")
             self.cluster.run(self.old, "rp", "create", "metrics", "coarse")
-            if self.minor >= USERS:
-                self.create_query(self.old)
+            self.create_query(self.old)
             self.roll(self.new, 2)
             self.roll(self.old, 2)
             print("up for good")
-            converts = DELETIONS <= self.minor < SHARD_FORMAT
-            if converts:
-                self.wait_for_archive()
             self.roll(self.new)
-            if converts:
-                self.check_conversion()
-            self.use_new_features()
+            self.change_data()
             self.check_reads()
             self.check_metadata()
         self.check_replicas()
         self.check_query()
-        # The database that the new program has created lets its groups grow.
-        if self.minor < GROWN_GROUPS:
-            self.check_no_way_back()
-        else:
-            self.check_way_back()
+        self.check_way_back()
         self.check_replicas()
         print(f"passed: all {len(self.acknowledged)} writes of the load were acknowledged, and are on every node")
 

@@ -9,7 +9,7 @@ use quorate_protocol::{
     code::Code,
     hello::MINOR,
     id::{MetaIndex, NodeId},
-    message::{Join, Propose},
+    message::Propose,
 };
 use quorate_tests::harness::{
     cluster::Cluster,
@@ -20,7 +20,6 @@ use quorate_tests::harness::{
     process::Processes,
     raw::Raw,
 };
-use quorate_transport::connection::RequestError;
 use tokio::time::{Instant, sleep};
 
 /// Writers, and the rows of each write.
@@ -129,29 +128,6 @@ fn a_cluster_is_upgraded_and_taken_back_under_writes_and_none_of_them_fails() {
         none_failed(writers).await;
         wait_drained(&client, &ids).await;
         ledger.check(&exports(&client, "db", &ids).await).assert_whole();
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn a_node_before_protocol_1_5_is_told_that_it_is_too_old_to_join() {
-    simulated(async {
-        let mut cluster = Cluster::simulated(1, 9201).await;
-        let client = cluster.client().await;
-        let credentials = cluster.node_credentials("n9");
-        let raw = Raw::new(cluster.client_env(), credentials);
-        for (minor, is_too_old) in [(2, true), (4, true), (5, false)] {
-            raw.set_minor(minor);
-            let connection = raw.connect(&client.map(), NodeId(1)).await;
-            // Only members may forward a join, so a node that is new enough is refused too, and the
-            // cluster stays as it is.
-            let addr = "10.9.9.9:7100".to_owned();
-            let forwarded_for = Some("n8".to_owned());
-            let join = Join { addr, zone: None, instance: 9, forwarded_for, deadline_ms: 5_000 };
-            let answer = connection.request(&join, Bytes::new(), Instant::now() + TIME_LIMIT).await;
-            let Err(RequestError::Failure(failure)) = answer else { panic!("minor {minor}") };
-            assert_eq!(failure.detail.contains("too old"), is_too_old, "{}", failure.detail);
-        }
         cluster.finish().await;
     });
 }

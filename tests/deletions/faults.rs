@@ -15,6 +15,7 @@ use quorate_protocol::{
     code::Code,
     consistency::Level,
     deletion::{CoveredRows, DeletionRequest, Predicate},
+    hello::{MINIMAL_MINOR, MINOR},
     id::{MetaIndex, NodeId, Version},
     map::ClusterMap,
     message::{Delete, Deleted, Scan},
@@ -155,10 +156,10 @@ fn an_old_write_keeps_its_other_rows_and_gets_an_error_that_its_client_understan
         let newest = client.admin().drop_field("db", "m", "w").await.unwrap().version;
         let later = Version(newest.0 + 1);
         for (minor, time, version, covered_point) in [
-            (3, 2, deleted.version, point("a", 2_i64, 2)),
-            (2, 3, deleted.version, point("a", 3_i64, 3)),
-            (3, 4, later, dropped()),
-            (0, 5, later, dropped()),
+            (MINOR, 2, deleted.version, point("a", 2_i64, 2)),
+            (MINIMAL_MINOR, 3, deleted.version, point("a", 3_i64, 3)),
+            (MINOR, 4, later, dropped()),
+            (MINIMAL_MINOR, 5, later, dropped()),
         ] {
             let points = [point("b", time, time), covered_point];
             let (request, part) = encode(&old, "db", &points, version);
@@ -176,7 +177,7 @@ fn an_old_write_keeps_its_other_rows_and_gets_an_error_that_its_client_understan
             let covered: Vec<_> =
                 covered.rows(&part).map(|(series, time)| (&series.key, time)).collect();
             let expected = match minor {
-                3 => (None, vec![(points[1].key(), points[1].time())]),
+                MINOR => (None, vec![(points[1].key(), points[1].time())]),
                 _ => (Some(Code::Invalid), Vec::new()),
             };
             assert_eq!((written.copy.unwrap().error, covered), expected, "time {time}");
@@ -200,8 +201,8 @@ fn an_owner_that_has_not_heard_of_a_deletion_completes_no_quorum() {
         }
         let deleted = delete_a(&client).await;
 
-        // A released reader keeps the map with which it began.
-        let raw = raw(&mut cluster, 2);
+        // This reader keeps the map with which it began.
+        let raw = raw(&mut cluster, MINOR);
         let unaware = raw.connect(&old, stale).await;
         assert_eq!(scan(&unaware, &old, old.index).await, Ok(2));
         assert_eq!(scan(&unaware, &old, deleted.index).await, Err(Code::StaleMeta));
@@ -228,7 +229,7 @@ fn a_repeated_request_spares_later_writes_and_its_version_outlives_a_restart() {
     simulated(async {
         let (mut cluster, client) = begin(3905).await;
         let map = client.map();
-        let raw = raw(&mut cluster, 3);
+        let raw = raw(&mut cluster, MINOR);
         let database = map.database_named("db").unwrap().id;
         let predicate = Predicate { measurement: Some("m".into()), ..Predicate::default() };
         let request = DeletionRequest { nonce: 7, database, predicate, drops: true };
@@ -348,7 +349,7 @@ fn a_deletion_covers_a_version_that_only_the_other_members_have_seen() {
         // A writer whose clock is half a minute ahead reaches its quorum without node 1.
         let ahead = Version(receipt.version.0 + 30_000_000_000);
         let (request, part) = encode(&map, "db", &[point("a", 2_i64, 2)], ahead);
-        let raw = raw(&mut cluster, 3);
+        let raw = raw(&mut cluster, MINOR);
         for node in [TWO, THREE] {
             let written = send(&raw.connect(&map, node).await, &request, &part).await;
             assert_eq!(written.copy.unwrap().error, None);

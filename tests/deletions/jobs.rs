@@ -8,7 +8,7 @@ use quorate_client::{
     Client,
     admin::{DeleteQuery, Deletion},
 };
-use quorate_protocol::{hello::MINOR, id::NodeId};
+use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::{simulated, soak_or},
@@ -86,13 +86,6 @@ async fn print_costs(client: &Client, first_hour: i64) {
     println!("a write, a deletion and a query take {costs:?} µs");
 }
 
-async fn restart_as(cluster: &mut Cluster, client: &Client, node: NodeId, minor: u16) {
-    cluster.stop(node).await;
-    cluster.set_minor(node, minor);
-    cluster.restart(node).await;
-    wait_healthy(client, &cluster.ids()).await;
-}
-
 #[test]
 fn years_of_an_hourly_job_fit_and_each_run_keeps_its_version() {
     simulated(async {
@@ -119,7 +112,9 @@ fn years_of_an_hourly_job_fit_and_each_run_keeps_its_version() {
             ql(&client, &hourly(hour)).await;
         }
         assert_eq!(ql(&client, "SELECT sum(v) FROM cpu").await, "0 33.0");
-        restart_as(&mut cluster, &client, NodeId(1), MINOR).await;
+        cluster.stop(NodeId(1)).await;
+        cluster.restart(NodeId(1)).await;
+        wait_healthy(&client, &cluster.ids()).await;
         assert_eq!(ql(&client, "SELECT sum(v) FROM cpu").await, "0 33.0");
         expect_notice(&client, "limit_deletions", &[]).await;
         print_costs(&client, hours + 3).await;
@@ -165,35 +160,6 @@ async fn rewrite(client: &Client, round: u32) {
     let kind = if round.is_multiple_of(2) { "i" } else { "" };
     let fields = (0..20).map(|n| format!("f{n}={round}{kind}")).collect::<Vec<_>>().join(",");
     put(client, "default", &format!("top {fields} {round}")).await.unwrap();
-}
-
-#[test]
-fn records_of_an_earlier_version_shrink_once_every_node_is_upgraded() {
-    simulated(async {
-        let mut cluster = Cluster::simulated(3, 7332).await;
-        let client = cluster.client().await;
-        restart_as(&mut cluster, &client, LAST, 5).await;
-        after_runs(&client, 3, 3_960).await;
-        put(&client, "default", "cpu,host=web v=1 1").await.unwrap();
-        for round in 1..=4 {
-            rewrite(&client, round).await;
-        }
-        assert_eq!(records(&client).await.pop().unwrap().retired.len(), 60);
-        let mut hour = 3_960;
-        while try_ql(&client, &hourly(hour)).await.is_ok() {
-            hour += 1;
-            assert!(hour < 3_970, "the earlier node could not agree");
-        }
-        expect_notice(&client, "limit_deletions", &["99 %", "upgrade every node"]).await;
-
-        restart_as(&mut cluster, &client, LAST, MINOR).await;
-        expect_notice(&client, "limit_deletions", &[]).await;
-        ql(&client, &hourly(hour)).await;
-        rewrite(&client, 5).await;
-        assert_eq!(records(&client).await.pop().unwrap().retired.len(), 2);
-        assert_eq!(ql(&client, "SELECT f0, v FROM cpu, top").await, "1 - 1.0\n5 5.0 -");
-        cluster.finish().await;
-    });
 }
 
 #[test]

@@ -46,9 +46,16 @@ fn progress_that_an_earlier_release_has_stored_in_the_future_is_corrected() {
         let start = scene.next_window(10).await;
         let id = admin.definitions().await.unwrap().queries().next().unwrap().id;
         let due = ((start + 24 * HOUR) * SECOND).cast_signed();
-        // This is what a gateway of 0.1.3 sends after its clock has jumped.
+        // A gateway of 0.1.3 has stored such progress after its clock has jumped.
         let progress = vec![Progress { id, due, ..Progress::default() }];
-        let run = Change::Run { runner: 1, name: "old".to_owned(), for_ns: SECOND, progress };
+        let run = Change::Checkpoint {
+            runner: 1,
+            name: "old".to_owned(),
+            for_ns: SECOND,
+            progress,
+            queries: Vec::new(),
+            cursors: None,
+        };
         admin.change_metadata(run).await.unwrap();
         scene.put("default", &format!("m v=1i {start}")).await;
         pass(30).await;

@@ -7,11 +7,8 @@ use std::time::Duration;
 
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
 use quorate_client::Client;
-use quorate_protocol::{
-    definition::{Edit, PasswordHash},
-    id::NodeId,
-};
-use quorate_tests::harness::{limit::simulated, observe::wait_until};
+use quorate_protocol::definition::{Edit, PasswordHash};
+use quorate_tests::harness::limit::simulated;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
@@ -160,22 +157,5 @@ fn an_imported_password_outlives_a_restart_and_a_restore() {
         assert_eq!(login(&new, "plain", "changed later").await, 204);
         assert_eq!(login(&new, "plain", "wrong").await, 401);
         new.finish().await;
-    });
-}
-
-#[test]
-fn an_imported_password_does_not_keep_an_older_member_out() {
-    simulated(async {
-        let mut scene = closed(12_206, "").await;
-        create(&scene.client, "plain", stored(PLAIN)).await;
-
-        let older = PasswordHash::BCRYPT_MINOR - 1;
-        let next = NodeId(2);
-        scene.cluster.set_minor(next, older);
-        assert_eq!(scene.cluster.join().await, next);
-
-        let admin = scene.client.admin();
-        wait_until("the older member", async || admin.minor_version(next) == Some(older)).await;
-        scene.finish().await;
     });
 }

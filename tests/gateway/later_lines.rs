@@ -19,7 +19,6 @@ use quorate_client::{
 use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_node::{disk::MemoryDisk, executor::Executor};
 use quorate_protocol::{
-    hello::MINOR,
     id::NodeId,
     placement::group_bounds,
     schema::{FieldType, MAX_FIELDS},
@@ -43,8 +42,7 @@ const DAY: i64 = 86_400_000_000_000;
 const WEEK: i64 = 7 * DAY;
 /// The number of series that a shard group may have.
 const SERIES: u64 = 4;
-/// The last minor version whose nodes do not name the rows that they refuse.
-const OLD: u16 = 5;
+
 /// An integer that no float is equal to.
 pub(super) const INEXACT: &str = "9007199254740993i";
 
@@ -116,27 +114,19 @@ struct Scene {
 }
 
 impl Scene {
-    async fn new(seed: u64, minors: &[u16], max_part_rows: usize) -> Self {
-        let plan = Plan::of(minors.len() as u64).configured(|_, config| {
+    async fn new(seed: u64, nodes: u32, max_part_rows: usize) -> Self {
+        let plan = Plan::of(nodes.into()).configured(|_, config| {
             config.shard.max_series_per_database = SERIES;
             config.future_limit_s = 14 * 86_400;
         });
         let mut cluster = Cluster::simulated_with(plan, seed).await;
-
-        for (node, minor) in
-            cluster.ids().into_iter().zip(minors).filter(|(_, minor)| **minor < MINOR)
-        {
-            cluster.stop(node).await;
-            cluster.set_minor(node, *minor);
-            cluster.restart(node).await;
-        }
 
         let limit = cluster.client_env().clock.wall_ns() as i64 + 2 * WEEK;
         let start = group_bounds(limit, WEEK.unsigned_abs()).0;
         let client =
             cluster.client_with(ClientConfig { max_part_rows, ..Default::default() }).await;
         cluster.wait_healthy(&client, &cluster.ids()).await;
-        create_database(&client, "metrics", minors.len() as u32).await;
+        create_database(&client, "metrics", nodes).await;
 
         let lines: String =
             (0..SERIES).map(|n| format!("m,__name__=m,h={n} v=0 {start}\n")).collect();
@@ -444,15 +434,14 @@ async fn push(writer: &Writer, rows: &Batch) -> usize {
 #[ignore = "slow"]
 fn a_divided_write_equals_its_lines_in_order() {
     use Way::{Again, Large, Listener, Lone, Raised, Resend, Shared, Spool, Write, Writer};
-    let clusters: [&[u16]; 4] = [&[MINOR], &[OLD], &[MINOR; 3], &[MINOR, OLD, OLD]];
-    let seeds = if std::env::var_os("QUORATE_SOAK").is_some() { 40 } else { 4 };
-    for (seed, minors) in (7400..7400 + seeds).zip(clusters.into_iter().cycle()) {
+    let seeds = if std::env::var_os("QUORATE_SOAK").is_some() { 40 } else { 2 };
+    for (seed, nodes) in (7400..7400 + seeds).zip([1, 3].into_iter().cycle()) {
         simulated(async move {
             let dice = Dice::new(seed);
-            let mut scene = Scene::new(seed, minors, dice.one(&[20, 1_000]).unwrap()).await;
+            let mut scene = Scene::new(seed, nodes, dice.one(&[20, 1_000]).unwrap()).await;
             let ahead = scene.cluster.client_ahead(30_000).await;
             // One node of three can be late without a loss of the quorum.
-            let raised = if minors.len() == 3 { Raised } else { Write };
+            let raised = if nodes == 3 { Raised } else { Write };
             let ways = [Write, Writer, Shared, Large, Listener, raised, Resend, Spool, Again, Lone];
             for (round, way) in (1..).zip(ways) {
                 if dice.below(2) == 0 {
@@ -486,41 +475,34 @@ fn a_small_request_gets_the_same_report_alone_and_in_company() {
 }
 
 #[test]
-fn named_rows_take_one_pass_and_rows_that_are_not_judged_are_not_refused() {
-    for minor in [MINOR, OLD] {
-        simulated(async move {
-            let scene = Scene::new(7450, &[minor], 10_000).await;
-            let lines = |n| {
-                let near = scene.start + n;
-                let far = scene.start + WEEK - n;
-                format!(
-                    "m,__name__=m,h=0 v=1 {near}\nm,new={n} v=1 {near}\nm,__name__=m,h=0 v=1 {far}\n"
-                )
-            };
-            let text: String = (1..=300).map(lines).collect();
+fn named_rows_take_one_pass() {
+    simulated(async move {
+        let scene = Scene::new(7450, 1, 10_000).await;
+        let lines = |n| {
+            let near = scene.start + n;
+            let far = scene.start + WEEK - n;
+            format!(
+                "m,__name__=m,h=0 v=1 {near}\nm,new={n} v=1 {near}\nm,__name__=m,h=0 v=1 {far}\n"
+            )
+        };
+        let text: String = (1..=300).map(lines).collect();
 
-            let latency = Duration::from_millis(200);
-            scene.cluster.net().set_link(Link { latency, ..Link::default() });
-            let config = GatewayConfig { timeout_ms: 2_000, ..GatewayConfig::default() };
-            let answer = post(&gateway(&scene.client, config).await, &text).await;
+        let latency = Duration::from_millis(200);
+        scene.cluster.net().set_link(Link { latency, ..Link::default() });
+        let config = GatewayConfig { timeout_ms: 2_000, ..GatewayConfig::default() };
+        let answer = post(&gateway(&scene.client, config).await, &text).await;
 
-            if minor == OLD {
-                assert_eq!(answer.status, 503, "{}", answer.text());
-            } else {
-                assert_eq!(dropped(&answer), 600);
-                let stored = export(&scene.client, "metrics", None).await.unwrap();
-                assert_eq!(stored.matches(" v=1 ").count(), 300);
+        assert_eq!(dropped(&answer), 600);
+        let stored = export(&scene.client, "metrics", None).await.unwrap();
+        assert_eq!(stored.matches(" v=1 ").count(), 300);
 
-                let options = WriteOptions::default().with_history();
-                let error =
-                    scene.client.write("metrics", &batch(&text), &options).await.unwrap_err();
-                let steps = error.history().unwrap().entries();
-                let parts = steps.iter().filter(|event| matches!(event.step, Step::Started { .. }));
-                assert_eq!(parts.count(), 2, "{steps:#?}");
-            }
-            scene.cluster.finish().await;
-        });
-    }
+        let options = WriteOptions::default().with_history();
+        let error = scene.client.write("metrics", &batch(&text), &options).await.unwrap_err();
+        let steps = error.history().unwrap().entries();
+        let parts = steps.iter().filter(|event| matches!(event.step, Step::Started { .. }));
+        assert_eq!(parts.count(), 2, "{steps:#?}");
+        scene.cluster.finish().await;
+    });
 }
 
 /// One owner refuses new series and another one future times, so two rows have a quorum each, but
@@ -582,7 +564,7 @@ fn a_field_that_is_refused_or_dropped_lets_no_earlier_line_win() {
 #[test]
 fn the_later_sample_of_a_remote_write_wins_beside_a_refused_one() {
     simulated(async {
-        let mut scene = Scene::new(7453, &[MINOR], 10_000).await;
+        let mut scene = Scene::new(7453, 1, 10_000).await;
         let gateway = gateway(&scene.client, small_batches()).await;
         let ahead = scene.cluster.client_ahead(30_000).await;
         for (millis, is_raised) in (scene.start / 1_000_000 + 1..).zip([false, true]) {

@@ -1,80 +1,26 @@
-//! Who has the turn during an upgrade and a partition, and the time in which nobody has it.
-//!
-//! Invariant: a gateway of 0.1.3 is played by the one command that it sends.
+//! Who has the turn during a partition, and the time in which nobody has it.
 
 use quorate_client::{Change, Code};
 use quorate_tests::harness::{
-    cluster::host,
+    cluster::{Cluster, host},
     gauges::Gauges,
     limit::simulated,
-    observe::{wait_for, wait_healthy, wait_until},
-    ql::notices,
+    observe::wait_for,
 };
 
-use super::downsampling::{MINUTE, RESULTS, SECOND, SUMS, Scene, pass, plan};
+use super::downsampling::{MINUTE, SECOND, SUMS, Scene, pass, plan};
 
-/// Asks for the turn as a gateway of 0.1.3 does.
-async fn ask_as_earlier(scene: &Scene) -> Result<(), Code> {
-    let name = "earlier".to_owned();
-    let change = Change::Run { runner: 13, name, for_ns: 18 * SECOND, progress: Vec::new() };
-    scene.client.admin().change_metadata(change).await.map(drop).map_err(|error| error.code())
-}
-
+/// That command ignores the renewals in the nodes' memory, so two gateways could have the turn.
 #[test]
-#[ignore = "slow"]
-fn queries_run_through_an_upgrade_and_an_earlier_gateway_then_gives_way() {
+fn the_command_of_old_logs_gives_nobody_the_turn() {
     simulated(async {
-        let mut scene = Scene::of(plan(3), 6_290).await;
-        let nodes = scene.cluster.ids();
-        let restart_as = async |scene: &mut Scene, minor| {
-            scene.cluster.set_minor(nodes[2], minor);
-            scene.cluster.stop(nodes[2]).await;
-            scene.cluster.restart(nodes[2]).await;
-            wait_healthy(&scene.client, &nodes).await;
-        };
-
-        restart_as(&mut scene, 4).await;
-        scene.stop_gateways().await;
-        scene.create("sums", SUMS).await;
-
-        // Until all nodes are upgraded, the turn stays with the gateway that has it.
-        ask_as_earlier(&scene).await.unwrap();
-        scene.add_gateway(0).await;
-        for _ in 0..10 {
-            pass(3).await;
-            ask_as_earlier(&scene).await.unwrap();
-        }
-        assert_eq!(notices(&scene.client, "old_runner").await, "");
-
-        let start = scene.next_window(10).await;
-        scene.put("default", &format!("m v=1i {start}")).await;
-        scene.becomes(RESULTS, "1").await;
-        assert_eq!(ask_as_earlier(&scene).await, Err(Code::AlreadyExists));
-
-        scene.put("default", &format!("m v=10i {}", start + 1)).await;
-        restart_as(&mut scene, 5).await;
-        scene.becomes(RESULTS, "11").await;
-        pass(20).await;
-        assert_eq!(ask_as_earlier(&scene).await, Err(Code::AlreadyExists));
-
-        scene.kill_gateway(0).await;
-        wait_until("the earlier gateway has the turn", async || {
-            ask_as_earlier(&scene).await.is_ok()
-        })
-        .await;
-        wait_until("the advice to upgrade", async || {
-            notices(&scene.client, "old_runner").await.contains("upgrade it")
-        })
-        .await;
-
-        scene.add_gateway(0).await;
-        wait_until("the earlier gateway is refused", async || {
-            ask_as_earlier(&scene).await.is_err()
-        })
-        .await;
-        scene.runner().await;
-        assert_eq!(notices(&scene.client, "old_runner").await, "");
-        scene.finish().await;
+        let mut cluster = Cluster::simulated(1, 6_290).await;
+        let client = cluster.client().await;
+        let name = "earlier".to_owned();
+        let change = Change::Run { runner: 13, name, for_ns: 18 * SECOND, progress: Vec::new() };
+        let refusal = client.admin().change_metadata(change).await.unwrap_err();
+        assert_eq!(refusal.code(), Code::AlreadyExists);
+        cluster.finish().await;
     });
 }
 

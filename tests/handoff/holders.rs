@@ -7,11 +7,12 @@ use quorate_certs::UnixTime;
 use quorate_client::{Client, Receipt, WriteOptions, receipt::CopyState};
 use quorate_protocol::{
     batch::Batch,
+    change::Change,
     code::Code,
     consistency::Level,
     id::{MetaIndex, NodeId, Version},
     map::ClusterMap,
-    message::{Deliver, HintItem, Relay, Write},
+    message::{Deliver, HintItem, RaftRole, Write},
     point::Point,
 };
 use quorate_tests::harness::{
@@ -127,10 +128,12 @@ fn a_target_with_old_metadata_makes_nobody_discard_a_hint() {
         let others: Vec<NodeId> = cluster.ids().into_iter().filter(|id| *id != lead).collect();
         let [holder, target] = others[..] else { panic!("{others:?}") };
         let live = [lead.min(holder), lead.max(holder)];
-        // A holder of this version would pass the leader's messages on to the target.
-        cluster.set_minor(holder, Relay::MINOR - 1);
-        cluster.stop(holder).await;
-        cluster.restart(holder).await;
+        // The leader has the only vote, so that the others can be left without a leader.
+        for node in [holder, target] {
+            client.change(Change::SetVoting { node, votes: false }).await.unwrap();
+            let role = async || client.node_status(node, TIME_LIMIT).await.unwrap().role;
+            wait_until("a demotion", async || role().await == RaftRole::Learner).await;
+        }
 
         // While the target is away, its shard is made, and hints for it in that shard.
         cluster.isolate(target);
@@ -162,9 +165,12 @@ fn a_target_with_old_metadata_makes_nobody_discard_a_hint() {
         let before = queues(&client, &live).await.unwrap();
         assert!(before[&(holder, target)].pending >= 20, "{before:?}");
 
-        // It is back for the holder and for clients, and still knows of nothing new.
+        // It is back for the holder and for clients, and still knows of nothing new. The holder
+        // must not pass the leader's messages on.
         cluster.rejoin(target);
-        cluster.net().partition(host(lead), host(target));
+        for node in [holder, target] {
+            cluster.net().partition(host(lead), host(node));
+        }
         cluster.wait_up(&client, &cluster.ids()).await;
         let connection = raw.connect(&map, target).await;
         let (request, bytes) = encode(&map, "new", &[sample(1, 1)], VERSION);

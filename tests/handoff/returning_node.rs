@@ -240,20 +240,6 @@ fn repair_takes_over_at_the_limit_from_a_holder_that_is_dead_or_sick() {
 }
 
 #[test]
-fn the_limit_of_a_holder_of_the_released_protocol_is_assumed_to_be_the_targets() {
-    simulated(async {
-        let mut outage = Outage::prepare(5, |_, _| ()).await;
-        outage.world.cluster.stop(HOLDER).await;
-        outage.world.cluster.set_minor(HOLDER, 5);
-        outage.world.cluster.restart(HOLDER).await;
-        sleep(seconds(5)).await;
-        outage.restart_after_missing_all().await;
-        outage.assert_limited(1, 70).await;
-        outage.assert_whole_after(Duration::ZERO).await;
-    });
-}
-
-#[test]
 fn rows_of_dropped_hints_and_of_other_shards_do_not_wait() {
     simulated(async {
         let mut outage = Outage::prepare(6, |_, _| ()).await;

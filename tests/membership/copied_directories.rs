@@ -11,7 +11,6 @@ use quorate_protocol::{
     change::Change,
     code::Code,
     consistency::Level,
-    hello::MINOR,
     id::{MetaIndex, NodeId},
     map::ClusterMap,
     message::{Fence, HintAction, HintsDo, Notice, RaftRole, Scan},
@@ -25,7 +24,7 @@ use quorate_tests::harness::{
     net::SimNet,
     observe::{
         TIME_LIMIT, create_database, exports, healthy, leader, statuses, wait_drained, wait_for,
-        wait_healthy,
+        wait_healthy, wait_until,
     },
     raw::Raw,
 };
@@ -63,13 +62,6 @@ async fn noticed_with(client: &Client, kind: &str, says: &str) -> String {
         said.iter().find(|detail| detail.contains(says)).cloned().ok_or_else(|| format!("{said:?}"))
     })
     .await
-}
-
-/// Restarts a node so that it announces another version.
-async fn set_minor(cluster: &mut Cluster, node: NodeId, minor: u16) {
-    cluster.stop(node).await;
-    cluster.set_minor(node, minor);
-    cluster.restart(node).await;
 }
 
 async fn begin(nodes: u64, seed: u64) -> (Cluster, Client, Ledger) {
@@ -116,8 +108,13 @@ fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
     simulated(async {
         let (mut cluster, client, ledger) = begin(3, 920).await;
         assert!(client.settle(TIME_LIMIT).await);
-        // The node gets no new id while a member is too old to know that command.
-        set_minor(&mut cluster, TWO, 0).await;
+        // The node gets no new id while two of five members are silent. They have no vote.
+        let silent = [cluster.join().await, cluster.join().await];
+        for node in silent {
+            client.change(Change::SetVoting { node, votes: false }).await.unwrap();
+            let role = async || client.node_status(node, TIME_LIMIT).await.unwrap().role;
+            wait_until("a demotion", async || role().await == RaftRole::Learner).await;
+        }
         wait_healthy(&client, &cluster.ids()).await;
         cluster.stop(THREE).await;
         let old = cluster.image(THREE);
@@ -127,11 +124,14 @@ fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
         assert!(client.settle(TIME_LIMIT).await);
         cluster.stop(THREE).await;
         let newest = cluster.image(THREE);
+        for node in silent {
+            cluster.stop(node).await;
+        }
         cluster.restore(THREE, &old);
         cluster.restart(THREE).await;
         let said = noticed(&client, "old_copy").await;
         assert!(said.iter().all(|(node, notice)| *node == THREE && notice.stops), "{said:?}");
-        let waits = noticed_with(&client, "old_copy", "upgrade older ones").await;
+        let waits = noticed_with(&client, "old_copy", "start those that are down").await;
         assert!(waits.contains("put that back"), "{waits}");
 
         // No read counts the old copy as complete, at any level and with any nodes up.
@@ -177,7 +177,9 @@ fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
 
         // The newest directory is recognised as current.
         cluster.stop(THREE).await;
-        set_minor(&mut cluster, TWO, MINOR).await;
+        for node in silent {
+            cluster.restart(node).await;
+        }
         cluster.restore(THREE, &newest);
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;

@@ -10,7 +10,7 @@ use std::{
 
 use quorate_client::{Client, ClientConfig, Point, WriteOptions, admin::Dialler};
 use quorate_node::start::StandIn;
-use quorate_protocol::{id::NodeId, message::Relay};
+use quorate_protocol::id::NodeId;
 use quorate_status::Snapshot;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, host},
@@ -186,7 +186,6 @@ fn a_firewall_that_lets_only_nodes_in_is_named_by_the_status() {
         let mut site = Site::start(3, 6_404).await;
         site.cluster.net().firewall(host(TWO));
         site.cluster.net().firewall(host(THREE));
-        site.cluster.set_minor(THREE, Relay::MINOR - 1);
         site.restart(THREE).await;
         site.restart(ONE).await;
         site.operator = site.cluster.client().await;
@@ -195,7 +194,6 @@ fn a_firewall_that_lets_only_nodes_in_is_named_by_the_status() {
         let status = Snapshot::take(&site.operator).await;
         assert!(status.survey.complete(), "the nodes reach each other");
         let said = status.complaints().join("\n");
-        // The gateway of n3 fails too, but that node has an earlier version and cannot say so.
         assert!(
             said.contains("client and the gateway of n1 cannot reach n2 at 10.0.0.2:"),
             "{said}"

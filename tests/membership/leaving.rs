@@ -570,14 +570,12 @@ fn a_node_does_not_leave_while_the_other_owner_of_a_shard_cannot_pull_from_it() 
 }
 
 #[test]
-fn a_stopped_member_of_the_first_protocol_does_not_let_a_node_leave_with_the_last_copy() {
+fn a_stopped_member_does_not_let_a_node_leave_with_the_last_copy() {
     const FOUR: NodeId = NodeId(4);
     simulated(async {
         let mut cluster = Cluster::simulated(4, 525).await;
         let client = cluster.client().await;
-        cluster.stop(FOUR).await;
-        cluster.set_minor(FOUR, 0);
-        cluster.restart(FOUR).await;
+
         wait_healthy(&client, &cluster.ids()).await;
 
         create_database(&client, "db", 2).await;

@@ -8,7 +8,7 @@ use quorate_client::{
     admin::{Access, Change, GrantScope, TokenRights},
 };
 use quorate_node::disk::Keep;
-use quorate_protocol::{hello::MINOR, id::NodeId};
+use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,
@@ -25,7 +25,23 @@ const NOTICE: &str = "lost_revocations";
 
 /// A cluster that was recovered by a node which has missed a revocation of each kind, and the
 /// revoked certificate.
-async fn recovered(mut cluster: Cluster) -> (Cluster, Client, Credentials) {
+async fn recovered(cluster: Cluster) -> (Cluster, Client, Credentials) {
+    let (mut cluster, former) = lost(cluster).await;
+    let client = recover(&mut cluster, SURVIVOR).await;
+    (cluster, client, former)
+}
+
+/// Starts one node of a stopped cluster, and lets it go on alone.
+async fn recover(cluster: &mut Cluster, node: NodeId) -> Client {
+    cluster.restart(node).await;
+    let client = cluster.client().await;
+    wait_for("a recovery", TIME_LIMIT, async || cluster.recover(&client).await).await;
+    client
+}
+
+/// A stopped cluster whose survivor has missed a revocation of each kind, and the revoked
+/// certificate.
+async fn lost(mut cluster: Cluster) -> (Cluster, Credentials) {
     let client = cluster.client().await;
     let former = cluster.client_credentials("former");
     let admin = client.admin();
@@ -56,10 +72,7 @@ async fn recovered(mut cluster: Cluster) -> (Cluster, Client, Credentials) {
     for id in LOST {
         cluster.crash(id, Keep::Synced);
     }
-    cluster.restart(SURVIVOR).await;
-    let client = cluster.client().await;
-    wait_for("a recovery", TIME_LIMIT, async || cluster.recover(&client).await).await;
-    (cluster, client, former)
+    (cluster, former)
 }
 
 /// Every client, token and user, with its rights in the database.
@@ -108,8 +121,8 @@ async fn is_root(client: &Client, password: &str) -> bool {
 }
 
 /// Deletes the lists of doubts, as an operator does, and waits until the notice ends.
-async fn dismiss(cluster: &Cluster, client: &Client) {
-    for id in LOST {
+async fn dismiss(cluster: &Cluster, client: &Client, nodes: &[NodeId]) {
+    for &id in nodes {
         for directory in std::fs::read_dir(cluster.data(id).join("former")).unwrap() {
             std::fs::remove_file(directory.unwrap().path().join("undecided.txt")).unwrap();
         }
@@ -152,7 +165,7 @@ fn returning_nodes_bring_their_revocations_and_undo_nothing_that_was_set_since()
         let told = notices(&client, NOTICE).await;
         assert_eq!(told.matches("user \"doubted\" was dropped").count(), 2, "{told}");
         assert_eq!(told.matches("user \"").count(), 2, "{told}");
-        dismiss(&cluster, &client).await;
+        dismiss(&cluster, &client, &LOST).await;
         cluster.finish().await;
     });
 }
@@ -186,28 +199,30 @@ fn a_node_that_was_removed_meanwhile_still_brings_its_revocations() {
 
 #[test]
 #[ignore = "slow"]
-fn after_a_recovery_among_earlier_versions_certificates_are_revoked_and_the_rest_is_a_notice() {
+fn after_two_separate_recoveries_certificates_are_revoked_and_the_rest_is_a_notice() {
     simulated(async {
-        let mut cluster = Cluster::simulated(3, 6422).await;
-        cluster.set_minor(LOST[1], 4);
-        cluster.stop(LOST[1]).await;
-        cluster.restart(LOST[1]).await;
-        let (mut cluster, client, former) = recovered(cluster).await;
+        let (mut cluster, former) = lost(Cluster::simulated(3, 6422).await).await;
+        // The later recovery prevails, and has no record of this one.
+        recover(&mut cluster, LOST[0]).await.close().await;
+        cluster.stop(LOST[0]).await;
+        sleep(Duration::from_secs(2)).await;
+        let client = recover(&mut cluster, SURVIVOR).await;
         sleep(Duration::from_secs(2)).await;
         ql(&client, "CREATE USER later WITH PASSWORD ''").await;
         let before = access(&client).await;
-        // The old version could not join again.
-        cluster.set_minor(LOST[1], MINOR);
-        for id in LOST {
-            cluster.restart(id).await;
-        }
-        cluster.wait_healthy(&client, &cluster.ids()).await;
-        sleep(Duration::from_secs(5)).await;
+
+        cluster.restart(LOST[0]).await;
+        wait_until("the doubts", async || {
+            cluster.renew().await;
+            notices(&client, NOTICE).await.contains("token \"revoked\"")
+        })
+        .await;
         assert!(is_refused(&mut cluster, &former).await);
         assert_eq!(access(&client).await, before);
         let told = notices(&client, NOTICE).await;
-        assert!(told.contains("token \"revoked\"") && told.contains("and 6 more"), "{told}");
-        dismiss(&cluster, &client).await;
+        assert!(told.contains("and 6 more"), "{told}");
+        dismiss(&cluster, &client, &LOST[..1]).await;
+        cluster.bury(LOST[1]).await;
         cluster.finish().await;
     });
 }

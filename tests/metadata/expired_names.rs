@@ -14,7 +14,6 @@ use quorate_protocol::{
     batch::EncodedBatch,
     change::{Change, Outcome},
     code::Code,
-    hello::MINOR,
     id::{FieldId, MetaIndex, NodeId, Version},
     map::{ClusterMap, ForgetStep},
     message::{Deliver, HintItem, Propose, SearchFields, Write},
@@ -60,7 +59,6 @@ impl Scene {
         let lines: String = old.iter().map(|name| format!("{name} v=1i {OLD}\n")).collect();
         put(&client, "p", &format!("{lines}live v=1i {NOW}")).await.unwrap();
         let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
-        raw.set_minor(5);
         Self { before: client.map(), cluster, client, raw }
     }
 
@@ -196,7 +194,7 @@ fn each_policy_forgets_its_own_names() {
 
 #[test]
 #[ignore = "slow"]
-fn names_stay_while_a_member_is_down_or_of_an_earlier_version() {
+fn names_stay_while_a_member_is_down() {
     simulated(async {
         let mut scene = Scene::start(3, 1, 1, &["gone"], 7303).await;
         let client = scene.client.clone();
@@ -212,13 +210,6 @@ fn names_stay_while_a_member_is_down_or_of_an_earlier_version() {
         sleep(SEVERAL_CHECKS_TIME).await;
         assert_eq!(scene.names(), all);
 
-        scene.cluster.set_minor(ids[2], 5);
-        scene.cluster.restart(ids[2]).await;
-        sleep(SEVERAL_CHECKS_TIME).await;
-        assert_eq!(scene.names(), all);
-
-        scene.cluster.stop(ids[2]).await;
-        scene.cluster.set_minor(ids[2], MINOR);
         scene.cluster.restart(ids[2]).await;
         scene.wait_names(&all.replace("gone ", "")).await;
         scene.assert_stored(&spread).await;

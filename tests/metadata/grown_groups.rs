@@ -2,25 +2,17 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_certs::validity::Moment;
 use quorate_client::{Client, admin::PolicyOptions};
-use quorate_protocol::{
-    definition::{Definition, Runs},
-    growth::{History, MINOR},
-    id::NodeId,
-    map::Policy,
-    message::{ListDefinitions, MetaExport},
-};
+use quorate_protocol::{change::Change, growth::History, id::NodeId, map::Policy};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     limit::simulated,
     load::EPOCH,
-    observe::{TIME_LIMIT, export, wait_healthy, wait_until},
+    observe::{TIME_LIMIT, create_database, export, wait_healthy, wait_until},
     ql::{put, ql},
-    raw::Raw,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 /// Times are in seconds.
 const NS: i64 = 1_000_000_000;
@@ -245,43 +237,22 @@ fn a_group_that_nears_the_limit_of_series_ends_after_its_first_week() {
 }
 
 #[test]
-fn groups_grow_only_once_all_members_know_how_and_earlier_clients_are_not_told() {
+fn the_groups_of_an_old_policy_grow_only_once_that_is_asked_for() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 8_905).await;
         let client = cluster.client().await;
-        let ids = cluster.ids();
-        for minor in [MINOR - 1, MINOR] {
-            cluster.stop(ids[2]).await;
-            cluster.set_minor(ids[2], minor);
-            cluster.restart(ids[2]).await;
-            wait_healthy(&client, &ids).await;
-            ql(&client, "CREATE DATABASE metrics").await;
-            write_on(&client, &[-49, -42]).await;
-            assert_eq!(days(&client), [(-49, -42), (-42, -35)]);
-            assert!(client.admin().growth().await.is_empty());
-            let is_taken = client.admin().let_groups_grow(policy(&client).id).await.unwrap();
-            assert_eq!(is_taken, minor == MINOR);
-        }
+        // An old log gives a policy groups of a week, and no record of growth.
+        create_database(&client, "metrics", 3).await;
+        ql(&client, "CREATE DATABASE metrics").await;
+        write_on(&client, &[-49, -42]).await;
+        assert_eq!(days(&client), [(-49, -42), (-42, -35)]);
+        assert!(client.admin().growth().await.is_empty());
+
+        client.change(Change::LetGroupsGrow { policy: policy(&client).id }).await.unwrap();
         write_on(&client, &[-42, -35]).await;
         assert_eq!(days(&client)[2], (-35, -21));
-
-        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
-        let map = client.map();
-        let mut exported = Vec::new();
-        for minor in [MINOR - 1, MINOR] {
-            raw.set_minor(minor);
-            let node = raw.connect(&map, ids[0]).await;
-            let deadline = Instant::now() + TIME_LIMIT;
-            let list = ListDefinitions { meta_index: map.index, edition: 0 };
-            let (_, list) = node.exchange(&list, Bytes::new(), deadline, 1 << 20).await.unwrap();
-            let (_, list): (Runs, Vec<Definition>) = postcard::from_bytes(&list).unwrap();
-            assert_eq!(list.iter().any(Definition::is_growth), minor == MINOR);
-            let all = MetaExport { meta_index: map.index };
-            let (_, all) = node.exchange(&all, Bytes::new(), deadline, 1 << 20).await.unwrap();
-            exported.push(all.len());
-        }
-        // The record has its variant, two ids and a flag.
-        assert_eq!(exported[0] + 4, exported[1]);
+        let exported = client.admin().export_metadata(TIME_LIMIT).await.unwrap();
+        assert!(exported.definitions.iter().any(|definition| definition.is_growth()));
         cluster.finish().await;
     });
 }

@@ -135,7 +135,7 @@ fn a_group_that_cannot_end_keeps_taking_writes() {
 }
 
 #[test]
-fn no_end_begins_while_a_member_is_silent_or_of_an_earlier_release() {
+fn no_end_begins_while_a_member_is_silent() {
     simulated(async {
         let mut scene = Scene::start(564).await;
         let ids = scene.cluster.ids();
@@ -149,14 +149,8 @@ fn no_end_begins_while_a_member_is_silent_or_of_an_earlier_release() {
         scene.report(times.by_ref().take(12)).await;
         assert_eq!(scene.groups(), before);
         scene.cluster.rejoin(other);
-        for (minor, ends) in [(2, false), (3, true)] {
-            scene.cluster.stop(other).await;
-            scene.cluster.set_minor(other, minor);
-            scene.cluster.restart(other).await;
-            wait_healthy(&scene.client, &ids).await;
-            scene.report(times.by_ref().take(6)).await;
-            assert_eq!(scene.groups()[0] != before[0], ends, "{:?}", scene.groups());
-        }
+        wait_healthy(&scene.client, &ids).await;
+        scene.report(times.by_ref().take(6)).await;
         assert!(scene.groups()[0].end < before[0].end);
         scene.finish().await;
     });

@@ -1,4 +1,4 @@
-//! A measurement may have 16,384 fields, once every member allows it.
+//! A measurement may have 16,384 fields.
 //!
 //! Invariant: each test reads back what it has written, so a field that is registered but
 //! unreadable fails it.
@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
 use quorate_client::Client;
-use quorate_protocol::{hello::MINOR, schema::MAX_FIELDS};
+use quorate_protocol::schema::MAX_FIELDS;
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,
@@ -32,33 +32,14 @@ fn field_count(client: &Client) -> usize {
 
 #[test]
 #[ignore = "slow"]
-fn the_limit_rises_once_every_member_is_upgraded() {
+fn the_first_limit_rises_when_it_is_reached() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 6501).await;
         let client = cluster.client().await;
         let ids = cluster.ids();
-        cluster.stop(ids[2]).await;
-        cluster.set_minor(ids[2], 4);
-        cluster.restart(ids[2]).await;
-        wait_healthy(&client, &ids).await;
         create_database(&client, "metrics", 3).await;
-        let refusal = put(&client, "default", &scrape(0..1_030)).await.unwrap_err();
-        assert!(
-            refusal.contains("1024 fields; upgrading every node allows 16384 fields"),
-            "{refusal}"
-        );
-        assert_eq!(field_count(&client), 1_024);
-        // Only nodes know this limit, so the good lines have waited for the refused one.
-        let lines = "m,id=0 f00000=850i 1\nm,id=0 f00000=21i 1\nm,id=0 f00000=99i,more=1 1";
-        put(&client, "default", lines).await.unwrap_err();
-        assert_eq!(ql(&client, "SELECT f00000 FROM m WHERE id = '0'").await, "1 21");
-
-        cluster.stop(ids[2]).await;
-        cluster.set_minor(ids[2], MINOR);
-        cluster.restart(ids[2]).await;
-        wait_healthy(&client, &ids).await;
-        wait_until("a write", async || put(&client, "default", &scrape(0..1_030)).await.is_ok())
-            .await;
+        put(&client, "default", &scrape(0..1_030)).await.unwrap();
+        assert_eq!(field_count(&client), 1_030);
 
         // The node that misses these writes gets the limit and the rows later.
         cluster.stop(ids[2]).await;

@@ -1,4 +1,4 @@
-//! A database may have 100,000 measurements, once every member allows it.
+//! A database may have 100,000 measurements.
 //!
 //! Invariant: each test reads back what it has written, so a name that is registered but unreadable
 //! fails it.
@@ -7,14 +7,11 @@ use std::ops::Range;
 
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
 use quorate_client::Client;
-use quorate_protocol::{
-    hello::MINOR,
-    schema::{MAX_MEASUREMENTS, MAX_MEASUREMENTS_AT_FIRST},
-};
+use quorate_protocol::schema::{MAX_MEASUREMENTS, MAX_MEASUREMENTS_AT_FIRST};
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::{simulated, soak_or},
-    observe::{create_database, wait_healthy, wait_until},
+    observe::{create_database, wait_healthy},
     ql::{put, ql},
 };
 
@@ -27,27 +24,12 @@ async fn fill(client: &Client, names: Range<usize>) -> Result<(), String> {
 }
 
 #[test]
-fn the_limit_rises_once_every_member_is_upgraded() {
+fn the_first_limit_rises_when_it_is_reached() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 7_335).await;
         let client = cluster.client().await;
-        let ids = cluster.ids();
-        cluster.stop(ids[2]).await;
-        cluster.set_minor(ids[2], 5);
-        cluster.restart(ids[2]).await;
-        wait_healthy(&client, &ids).await;
         create_database(&client, "metrics", 1).await;
-        let refusal = fill(&client, 0..10_001).await.unwrap_err();
-        assert!(
-            refusal.contains("10000 measurements; upgrading every node allows 100000 measurements"),
-            "{refusal}"
-        );
-
-        cluster.stop(ids[2]).await;
-        cluster.set_minor(ids[2], MINOR);
-        cluster.restart(ids[2]).await;
-        wait_healthy(&client, &ids).await;
-        wait_until("a write", async || fill(&client, 10_000..10_001).await.is_ok()).await;
+        fill(&client, 0..10_001).await.unwrap();
         assert_eq!(ql(&client, "SELECT v FROM m10000").await, "1 10000");
         cluster.finish().await;
     });

@@ -2,18 +2,24 @@
 //!
 //! Invariant: no stored value may become unreadable while the lists are separated.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use quorate_client::Client;
-use quorate_protocol::hello::MINOR;
+use quorate_client::{Client, connection::Connection};
+use quorate_protocol::{
+    change::{Change, Outcome, PolicySpec},
+    id::MetaIndex,
+    message::Propose,
+};
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,
-    observe::{create_database, wait_healthy, wait_until},
-    ql::{notices, put, ql, try_ql},
+    observe::{TIME_LIMIT, create_database, leader, wait_until},
+    ql::{notices, put, ql},
+    raw::Raw,
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+const WEEK: u64 = 7 * 86_400_000_000_000;
 const LONG: &str = "CREATE RETENTION POLICY long ON metrics DURATION INF REPLICATION 3";
 
 async fn fields(client: &Client) -> [String; 2] {
@@ -47,33 +53,44 @@ fn a_name_has_a_type_in_each_policy_until_the_field_is_dropped() {
     });
 }
 
+/// Adds the policy `long` as an old log does. A leader appends a forwarded command as it is,
+/// without separating the fields first.
+async fn create_shared_policy(leader: &Arc<Connection>, database: &str) {
+    let policy =
+        PolicySpec { name: "long".to_owned(), duration: 0, group_duration: WEEK, replication: 3 };
+    let change = Change::CreatePolicy { database: database.to_owned(), policy, default: false };
+    let request = Propose { deadline_ms: 5_000, forwarded: true, after: MetaIndex(u64::MAX) };
+    let deadline = Instant::now() + TIME_LIMIT;
+    let answer = leader.exchange(&request, change.encode().unwrap(), deadline, 1 << 20).await;
+    assert_eq!(answer.unwrap().0.outcome, Outcome::Done);
+}
+
 #[test]
 #[ignore = "slow"]
-fn shared_fields_are_separated_once_all_members_are_upgraded_and_have_searched() {
+fn shared_fields_are_separated_once_all_members_have_searched() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 5105).await;
         let client = cluster.client().await;
         let ids = cluster.ids();
-        let restart = async |cluster: &mut Cluster, id, minor| {
-            cluster.stop(id).await;
-            cluster.set_minor(id, minor);
-            cluster.restart(id).await;
-        };
-        restart(&mut cluster, ids[2], 3).await;
-        wait_healthy(&client, &ids).await;
+        let member = Raw::new(cluster.client_env(), cluster.node_credentials("n1"));
+        let leading = member.connect(&client.map(), leader(&client, &ids).await).await;
+
+        // The leader pauses for a second after it has separated the fields of a database. That is
+        // the time in which the policies of the next one can share theirs.
+        create_database(&client, "first", 3).await;
+        create_shared_policy(&leading, "first").await;
+        wait_until("a separation", async || !client.map().schemas.is_empty()).await;
+        client.admin().drop_database("first").await.unwrap();
         create_database(&client, "metrics", 3).await;
-        ql(&client, LONG).await;
+        create_shared_policy(&leading, "metrics").await;
+        client.current_map(TIME_LIMIT).await.unwrap();
         put(&client, "default", "m n=1i 1").await.unwrap();
         put(&client, "long", "m mean=1.5 1").await.unwrap();
         assert!(put(&client, "long", "m n=1.5 1").await.is_err());
-        for text in
-            ["CREATE DATABASE \"a b\"", "CREATE USER a WITH PASSWORD 'a' WITH ALL PRIVILEGES"]
-        {
-            assert!(try_ql(&client, text).await.is_err(), "{text}");
-        }
-        assert_eq!(fields(&client).await, ["mean float\nn integer"; 2]);
 
-        restart(&mut cluster, ids[2], MINOR).await;
+        assert_eq!(fields(&client).await, ["mean float\nn integer"; 2]);
+        assert!(client.map().schemas.is_empty(), "the set-up was too slow");
+
         wait_until("the inventory", async || !client.map().schemas.is_empty()).await;
         cluster.kill(ids[0]);
         cluster.bury(ids[0]).await;

@@ -11,6 +11,7 @@ use quorate_client::{
 use quorate_protocol::{
     code::Code,
     consistency::Level,
+    hello::MINIMAL_MINOR,
     id::{Epoch, MetaIndex, NodeId, ShardId, Version},
     map::Wish,
     message::Scan,
@@ -25,8 +26,7 @@ use quorate_tests::harness::{
 };
 use tokio::time::Instant;
 
-/// Scans a shard as a released client does, which names the epoch only at quorum, and never with
-/// minor version 0.
+/// Scans a shard. A minimal client need not name the epoch.
 async fn scan(
     connection: &Arc<Connection>,
     shard: ShardId,
@@ -85,18 +85,19 @@ fn a_client_with_the_map_from_before_a_move_is_sent_to_the_new_owner() {
             assert_eq!(read.next().await.unwrap().unwrap().0, point[0].key());
         }
         let env = cluster.client_env();
-        let credentials = cluster.client_credentials("released");
-        let released = Raw::new(env, credentials);
-        let now = released.same_map(&old, &[from, to], client.map().index).await.index;
-        released.set_minor(2);
-        let former = released.connect(&old, from).await;
+        let credentials = cluster.client_credentials("raw");
+        let raw = Raw::new(env, credentials);
+        let now = raw.same_map(&old, &[from, to], client.map().index).await.index;
+        let former = raw.connect(&old, from).await;
         assert_eq!(
             send(&former, &request, &part).await.copy.unwrap().error,
             Some(Code::StaleEpoch)
         );
         assert_eq!(scan(&former, shard, old.index, Some(epoch)).await, Err(Code::StaleEpoch));
-        released.set_minor(0);
-        let owner = released.connect(&old, to).await;
+        raw.set_minor(MINIMAL_MINOR);
+        let former = raw.connect(&old, from).await;
+        assert_eq!(scan(&former, shard, old.index, Some(epoch)).await, Err(Code::StaleEpoch));
+        let owner = raw.connect(&old, to).await;
         assert_eq!(scan(&owner, shard, old.index, None).await, Err(Code::StaleMeta));
         assert_eq!(scan(&owner, shard, now, None).await, Ok(()));
         cluster.finish().await;

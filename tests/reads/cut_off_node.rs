@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_client::{Advice, Client, Code, Error, Level, NodeId, Point, Query, WriteOptions};
-use quorate_protocol::hello::MINOR;
+use quorate_protocol::hello::MINIMAL_MINOR;
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
     history::Ledger,
@@ -47,15 +47,10 @@ async fn count(client: &Client, query: Query) -> Result<usize, Error> {
 
 /// Three nodes, of which the first hears no other; a client of the majority, and one that reaches
 /// only the first.
-async fn first_cut_off(seed: u64, minors: [u16; 3]) -> (Cluster, Client, Client) {
+async fn first_cut_off(seed: u64) -> (Cluster, Client, Client) {
     let mut cluster = Cluster::simulated(3, seed).await;
     let writer = cluster.client().await;
-    for (node, minor) in cluster.ids().into_iter().zip(minors).filter(|(_, minor)| *minor < MINOR) {
-        cluster.stop(node).await;
-        cluster.set_minor(node, minor);
-        cluster.restart(node).await;
-        wait_healthy(&writer, &cluster.ids()).await;
-    }
+
     create_database(&writer, "db", 3).await;
     put(&writer, "db", "a", EPOCH).await;
     assert!(writer.settle(TIME_LIMIT).await);
@@ -79,29 +74,27 @@ async fn let_reach_all(cluster: &Cluster, reader: &Client) {
 #[test]
 #[ignore = "slow"]
 fn a_read_at_quorum_has_groups_fields_and_databases_that_its_node_has_missed() {
-    for minors in [[MINOR; 3], [2; 3], [2, MINOR, 2], [MINOR, 2, 2]] {
-        simulated(async move {
-            let (cluster, writer, reader) = first_cut_off(3_401, minors).await;
-            put(&writer, "db", "b", EPOCH - WEEK).await;
-            create_database(&writer, "new", 3).await;
-            put(&writer, "new", "c", EPOCH).await;
+    simulated(async move {
+        let (cluster, writer, reader) = first_cut_off(3_401).await;
+        put(&writer, "db", "b", EPOCH - WEEK).await;
+        create_database(&writer, "new", 3).await;
+        put(&writer, "new", "c", EPOCH).await;
 
-            let unknown = count(&reader, Query::all("new")).await.unwrap_err();
-            assert_eq!(unknown.code(), Code::Unavailable, "{minors:?}: {unknown}");
-            let_reach_all(&cluster, &reader).await;
-            assert!(reader.map().database_named("new").is_none(), "the test needs an old map");
-            assert_eq!(count(&reader, Query::all("db")).await.unwrap(), 2, "{minors:?}");
-            assert_eq!(count(&reader, Query::all("new")).await.unwrap(), 1, "{minors:?}");
-            cluster.net().heal_all();
-            cluster.finish().await;
-        });
-    }
+        let unknown = count(&reader, Query::all("new")).await.unwrap_err();
+        assert_eq!(unknown.code(), Code::Unavailable, "{unknown}");
+        let_reach_all(&cluster, &reader).await;
+        assert!(reader.map().database_named("new").is_none(), "the test needs an old map");
+        assert_eq!(count(&reader, Query::all("db")).await.unwrap(), 2);
+        assert_eq!(count(&reader, Query::all("new")).await.unwrap(), 1);
+        cluster.net().heal_all();
+        cluster.finish().await;
+    });
 }
 
 #[test]
 fn without_a_majority_only_reads_that_could_miss_a_group_fail() {
     simulated(async {
-        let (cluster, client, _) = first_cut_off(3_402, [MINOR; 3]).await;
+        let (cluster, client, _) = first_cut_off(3_402).await;
         cluster.net().partition(host(TWO), host(THREE));
         sleep(PARTITION_NOTICE_TIME).await;
 
@@ -154,15 +147,15 @@ fn a_map_is_confirmed_without_waiting_for_an_election() {
 }
 
 #[test]
-fn a_node_tries_to_catch_up_before_it_gives_its_map_to_an_earlier_client() {
+fn a_node_tries_to_catch_up_before_it_gives_its_map_to_a_minimal_client() {
     simulated(async {
-        let (mut cluster, writer, _) = first_cut_off(3_404, [MINOR; 3]).await;
+        let (mut cluster, writer, _) = first_cut_off(3_404).await;
         create_database(&writer, "new", 3).await;
-        let earlier = Raw::new(cluster.client_env(), cluster.client_credentials("earlier"));
-        earlier.set_minor(2);
+        let minimal = Raw::new(cluster.client_env(), cluster.client_credentials("minimal"));
+        minimal.set_minor(MINIMAL_MINOR);
         let map = writer.map();
         let has_it =
-            async || earlier.map_of(&map, ONE).await.unwrap().0.database_named("new").is_some();
+            async || minimal.map_of(&map, ONE).await.unwrap().0.database_named("new").is_some();
         let begun = Instant::now();
         assert!(!has_it().await, "in the end it gives what it has");
         assert_eq!(begun.elapsed().as_secs(), 2);
@@ -178,7 +171,7 @@ fn a_node_tries_to_catch_up_before_it_gives_its_map_to_an_earlier_client() {
 #[test]
 fn a_survey_asks_other_nodes_when_the_first_is_cut_off() {
     simulated(async {
-        let (cluster, _, client) = first_cut_off(3_405, [MINOR; 3]).await;
+        let (cluster, _, client) = first_cut_off(3_405).await;
         let_reach_all(&cluster, &client).await;
         let report = client.survey(Duration::from_secs(2)).await.unwrap();
         let sees_leader = |(_, said): (_, Result<_, String>)| {
@@ -194,7 +187,7 @@ fn a_survey_asks_other_nodes_when_the_first_is_cut_off() {
 #[test]
 fn a_client_that_reaches_too_few_owners_says_that_it_cannot_write() {
     simulated(async {
-        let (cluster, writer, client) = first_cut_off(3_406, [MINOR; 3]).await;
+        let (cluster, writer, client) = first_cut_off(3_406).await;
         let why = client.cannot_write(Level::Quorum).unwrap();
         assert!(why.contains("n2 is not reachable, n3 is not reachable"), "{why}");
         let_reach_all(&cluster, &client).await;

@@ -41,7 +41,6 @@ use self::{
 
 const COMPARED: &str = "quorate_client_query_compared_series_total";
 const PAGES: &str = "quorate_client_query_pages_total";
-const FALLBACKS: &str = "quorate_client_query_fallbacks_total";
 
 /// Three nodes that never heal their differences, and what a quorum of them has stored.
 struct World {
@@ -152,13 +151,6 @@ impl World {
         join(check(&self.client, &self.model, questions), crash).await;
     }
 
-    /// Restarts a node with the protocol of the last release.
-    async fn downgrade(&mut self, node: NodeId) {
-        self.cluster.stop(node).await;
-        self.cluster.set_minor(node, 2);
-        self.restart(node).await;
-    }
-
     async fn restart(&mut self, node: NodeId) {
         self.cluster.restart(node).await;
         let nodes = self.cluster.ids();
@@ -213,31 +205,6 @@ fn answers_are_those_of_raw_rows_while_replicas_differ_die_and_are_refilled() {
                 world.check(15, &[Level::Quorum]).await;
                 sleep(Duration::from_millis(300)).await;
             }
-            assert_eq!(world.metric(FALLBACKS, ""), 0.0);
-        });
-    }
-}
-
-#[test]
-#[ignore = "slow"]
-fn owners_of_the_released_protocol_give_the_same_answers() {
-    for seed in 0..soak(1) as u64 {
-        in_world(3_800 + seed, async |world| {
-            world.fill().await;
-            world.diverge().await;
-            let owners = world.owners();
-            // Two new owners are a quorum, and need no scan.
-            world.downgrade(owners[0]).await;
-            world.check(20, &[Level::Quorum]).await;
-            assert_eq!(world.metric(FALLBACKS, ""), 0.0);
-            // Reads that lose one of them continue with a scan.
-            let questions = world.questions(50, &[Level::Quorum]);
-            world.check_with_crash(&questions, owners[1], 120).await;
-            assert!(world.metric(FALLBACKS, "") > 0.0);
-            world.cluster.set_minor(owners[1], 2);
-            world.restart(owners[1]).await;
-            world.downgrade(owners[2]).await;
-            world.check(50, &[Level::Quorum, Level::All]).await;
         });
     }
 }
@@ -271,8 +238,7 @@ fn answers_that_are_cut_continue_whoever_answers() {
         check(&world.client, &world.model, &questions).await;
         assert!(world.metric(COMPARED, "") > 2.0 * 2.0 * 4.0, "too few answers were cut");
 
-        // The old owner takes over in the middle of a series.
-        world.downgrade(owners[2]).await;
+        // Another owner takes over in the middle of a series.
         let mut rows = world.client.query(questions[0].query.clone()).await.unwrap();
         let mut count = rows.next().await.unwrap().unwrap().1.len();
         world.cluster.crash(owners[0], Keep::Synced);
@@ -280,7 +246,6 @@ fn answers_that_are_cut_continue_whoever_answers() {
             count += piece.unwrap().1.len();
         }
         assert_eq!(count, world.model.answer(&questions[0]).len());
-        assert!(world.metric(FALLBACKS, "") > 0.0);
     });
 }
 

@@ -1,4 +1,4 @@
-//! Versions of the protocol side by side: another major, and later minors at either end.
+//! Versions of the protocol side by side: another major, and other minors at either end.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,13 +6,13 @@ use bytes::Bytes;
 use quinn::{ConnectionError, crypto::rustls::QuicServerConfig};
 use quorate_client::{
     config::TransportConfig,
-    connection::{ConnectError, Local, alert, close_code},
+    connection::{ConnectError, Dialer, Local, alert, close_code},
     lane::framed::{FrameReader, FrameWriter},
 };
 use quorate_protocol::{
     code::Close,
     frame::{Frame, MAX_FRAME},
-    hello::{ALPN, Hello, MINOR, Welcome},
+    hello::{ALPN, Hello, MINIMAL_MINOR, MINOR, OLDEST_MINOR, Welcome},
     id::{MetaIndex, NodeId, Version},
 };
 use quorate_tests::harness::net::SimNet;
@@ -149,5 +149,67 @@ fn the_reason_of_a_release_that_ends_the_stream_before_it_refuses_arrives() {
             "{error:?}"
         );
         refusing.await.unwrap();
+    });
+}
+
+/// A dialler with the certificate of a node.
+fn node_dialer(net: &SimNet) -> Arc<Dialer> {
+    let env = net.env(host(198));
+    let config = TransportConfig::default();
+    let endpoint = env.client_endpoint(&config).unwrap();
+    Arc::new(Dialer::new(env, endpoint, node_credentials("n3"), config).unwrap())
+}
+
+fn assert_names_the_upgrade(error: &ConnectError) {
+    assert!(matches!(error, ConnectError::Version { .. }) && !error.retryable(), "{error:?}");
+    let text = error.to_string();
+    assert!(text.contains("upgrade the older side") && text.contains("stop all"), "{text}");
+}
+
+#[test]
+fn of_the_diallers_before_the_oldest_minor_version_only_a_minimal_client_is_served() {
+    let (log, _guard) = Log::start();
+    simulate(50, async |net| {
+        let node = sim_node(&net, 1);
+        let client = sim_dialer(&net);
+        let member = node_dialer(&net);
+        for minor in 0..=OLDEST_MINOR {
+            for (dialer, is_node) in [(&client, false), (&member, true)] {
+                dialer.set_local(Local { minor, ..dialer.local() });
+                let dialled = dialer.dial(&on(1).to_string(), NodeId(0)).await;
+                if minor == OLDEST_MINOR || (minor == MINIMAL_MINOR && !is_node) {
+                    assert_eq!(dialled.unwrap().welcome().minor, minor);
+                    continue;
+                }
+
+                assert_names_the_upgrade(&dialled.unwrap_err());
+                // The log limits the rate of refusals.
+                sleep(Duration::from_secs(61)).await;
+                let logged = log.take();
+                let expected = format!("1.{minor}, and this node needs 1.9 or later: upgrade it");
+                assert!(logged.contains(&expected), "{logged}");
+            }
+        }
+        lives(&net, &node).await;
+    });
+}
+
+#[test]
+fn clients_and_nodes_refuse_a_listener_before_the_oldest_minor_version() {
+    simulate(51, async |net| {
+        let client = sim_dialer(&net);
+        let member = node_dialer(&net);
+        for (n, minor) in (10..).zip(0..=OLDEST_MINOR) {
+            let _node = Node::speaking(&net.env(host(n)), on(n), minor);
+            for dialer in [&client, &member] {
+                match dialer.dial(&on(n).to_string(), NodeId(0)).await {
+                    Ok(connection) => assert_eq!(connection.welcome().minor, OLDEST_MINOR),
+                    Err(error) => {
+                        assert!(minor < OLDEST_MINOR, "{error}");
+                        assert_names_the_upgrade(&error);
+                    }
+                }
+            }
+        }
     });
 }

@@ -13,7 +13,7 @@ use quorate_node::{
     disk::{Keep, MemoryDisk},
     executor::Executor,
 };
-use quorate_protocol::{code::Code, hello::MINOR, id::NodeId};
+use quorate_protocol::{code::Code, id::NodeId};
 use quorate_tests::harness::{
     archive::extract,
     cluster::{Cluster, host},
@@ -84,12 +84,6 @@ async fn cut_power(cluster: &mut Cluster) {
     for node in cluster.ids() {
         cluster.restart(node).await;
     }
-}
-
-async fn restart_as(cluster: &mut Cluster, node: NodeId, minor: u16) {
-    cluster.stop(node).await;
-    cluster.set_minor(node, minor);
-    cluster.restart(node).await;
 }
 
 async fn new_client(cluster: &mut Cluster) -> Client {
@@ -313,30 +307,6 @@ fn a_node_that_was_alone_with_a_fast_clock_raises_nothing_until_an_admin_accepts
         wins(&client, 80).await;
         assert_eq!(notices(&client, "versions_disputed").await, "");
         wait_for("equal copies", TIME_LIMIT, async || equal(&client).await).await;
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn the_floor_begins_when_the_last_node_is_upgraded() {
-    simulated(async {
-        let earlier = [NodeId(1), NodeId(2)];
-        let mut cluster = Cluster::simulated(3, 7330).await;
-        for node in earlier {
-            restart_as(&mut cluster, node, 5).await;
-        }
-        let client = new_client(&mut cluster).await;
-        create_database(&client, "db", 3).await;
-        write_ahead(&mut cluster, &client, HOURS).await;
-        for node in earlier {
-            sleep(A_WHILE).await;
-            assert_eq!(notices(&client, "versions_ahead").await, "");
-            assert_ne!(notices(&client, "versions_disputed").await, "");
-            restart_as(&mut cluster, node, MINOR).await;
-        }
-        sleep(A_WHILE).await;
-        wins(&new_client(&mut cluster).await, 90).await;
-        wins(&client, 80).await;
         cluster.finish().await;
     });
 }

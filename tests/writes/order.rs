@@ -10,7 +10,6 @@ use quorate_client::{
 };
 use quorate_node::{disk::MemoryDisk, executor::Executor};
 use quorate_protocol::{
-    hello::MINOR,
     id::{NodeId, Version},
     message::OrderedWrite,
 };
@@ -53,13 +52,9 @@ fn new_versions(receipt: &Receipt) -> usize {
 }
 
 impl Scene {
-    async fn new(seed: u64, minor: u16) -> Self {
+    async fn new(seed: u64) -> Self {
         let mut cluster = Cluster::simulated(3, seed).await;
-        for node in cluster.ids().into_iter().filter(|_| minor < MINOR) {
-            cluster.stop(node).await;
-            cluster.set_minor(node, minor);
-            cluster.restart(node).await;
-        }
+
         let busy = cluster.client().await;
         let idle = cluster.client().await;
         cluster.wait_healthy(&busy, &cluster.ids()).await;
@@ -106,7 +101,7 @@ impl Scene {
 #[test]
 fn a_deletion_that_misses_a_member_puts_no_version_ahead() {
     simulated(async {
-        let scene = Scene::new(4801, MINOR).await;
+        let scene = Scene::new(4801).await;
         scene.cluster.isolate(THREE);
         scene.cut_off_idle(&scene.cluster.ids());
         let query = DeleteQuery::all("db").tag("k", "other");
@@ -125,68 +120,64 @@ fn a_deletion_that_misses_a_member_puts_no_version_ahead() {
 
 #[test]
 #[ignore = "slow"]
-fn an_idle_client_wins_after_a_third_clock_in_every_way_of_writing_and_beside_earlier_nodes() {
-    for minor in [MINOR, 3] {
-        simulated(async {
-            let mut scene = Scene::new(4802, minor).await;
-            let spool = Spool::at("/spool").files(Arc::new(MemoryDisk::new()), Executor::Inline);
-            let spooled = scene.idle.spooled_writer("db", spool).unwrap();
-            let writer = scene.idle.writer("db", WriterConfig::default());
+fn an_idle_client_wins_after_a_third_clock_in_every_way_of_writing() {
+    simulated(async {
+        let mut scene = Scene::new(4802).await;
+        let spool = Spool::at("/spool").files(Arc::new(MemoryDisk::new()), Executor::Inline);
+        let spooled = scene.idle.spooled_writer("db", spool).unwrap();
+        let writer = scene.idle.writer("db", WriterConfig::default());
 
-            for way in 1..=4 {
-                scene.run_ahead(10_000 * way).await;
-                let earlier = write(&scene.busy, "p", -way).await.version;
-                sleep(SECOND).await;
-                let later = point("p", way);
-                let written = |pushed| match pushed {
-                    Ok(Pushed::Written(version)) => version,
-                    other => panic!("{other:?}"),
-                };
+        for way in 1..=4 {
+            scene.run_ahead(10_000 * way).await;
+            let earlier = write(&scene.busy, "p", -way).await.version;
+            sleep(SECOND).await;
+            let later = point("p", way);
+            let written = |pushed| match pushed {
+                Ok(Pushed::Written(version)) => version,
+                other => panic!("{other:?}"),
+            };
 
-                let version = match way {
-                    1 => {
-                        let receipt = write(&scene.idle, "p", way).await;
-                        assert_eq!(new_versions(&receipt), 1);
-                        receipt.version
-                    }
-                    2 => {
-                        let batch = batch_of(&[later]);
-                        let options = scene.idle.options();
-                        let sent = scene.idle.send("db", &batch, options).await;
-                        sent.outcome().await.unwrap().version
-                    }
-                    3 => written(writer.push(&later).await.unwrap().await),
-                    _ => written(spooled.push(&later).await.unwrap().await),
-                };
+            let version = match way {
+                1 => {
+                    let receipt = write(&scene.idle, "p", way).await;
+                    assert_eq!(new_versions(&receipt), 1);
+                    receipt.version
+                }
+                2 => {
+                    let batch = batch_of(&[later]);
+                    let options = scene.idle.options();
+                    let sent = scene.idle.send("db", &batch, options).await;
+                    sent.outcome().await.unwrap().version
+                }
+                3 => written(writer.push(&later).await.unwrap().await),
+                _ => written(spooled.push(&later).await.unwrap().await),
+            };
 
-                assert!(version > earlier, "minor {minor}, way {way}");
-                assert_eq!(scene.values("p").await, vec![format!("{way}i 1"); 3], "minor {minor}");
-            }
-            scene.ends_with(4).await;
-        });
-    }
+            assert!(version > earlier, "way {way}");
+            assert_eq!(scene.values("p").await, vec![format!("{way}i 1"); 3]);
+        }
+        scene.ends_with(4).await;
+    });
 }
 
 #[test]
 fn a_version_counts_although_the_clock_has_passed_it_when_the_answer_comes() {
-    for minor in [MINOR, 3] {
-        simulated(async {
-            let mut scene = Scene::new(4803, minor).await;
-            scene.run_ahead(1_000).await;
-            let earlier = write(&scene.busy, "p", 1).await.version;
-            let lead = Duration::from_nanos(earlier.0 - scene.idle.env().clock.wall_ns());
-            sleep(lead - Duration::from_millis(10)).await;
-            scene.cluster.net().set_link(Link { latency: SECOND / 20, ..Link::default() });
-            write(&scene.idle, "p", 2).await;
-            scene.ends_with(2).await;
-        });
-    }
+    simulated(async {
+        let mut scene = Scene::new(4803).await;
+        scene.run_ahead(1_000).await;
+        let earlier = write(&scene.busy, "p", 1).await.version;
+        let lead = Duration::from_nanos(earlier.0 - scene.idle.env().clock.wall_ns());
+        sleep(lead - Duration::from_millis(10)).await;
+        scene.cluster.net().set_link(Link { latency: SECOND / 20, ..Link::default() });
+        write(&scene.idle, "p", 2).await;
+        scene.ends_with(2).await;
+    });
 }
 
 #[test]
 fn a_version_that_is_slightly_ahead_is_acknowledged_when_the_clock_has_reached_it() {
     simulated(async {
-        let mut scene = Scene::new(4804, MINOR).await;
+        let mut scene = Scene::new(4804).await;
         let fast = scene.cluster.client_ahead(4).await;
         scene.cluster.net().set_link(Link { latency: Duration::ZERO, ..Link::default() });
         let ahead = write(&fast, "other", 0).await;
@@ -201,50 +192,44 @@ fn a_version_that_is_slightly_ahead_is_acknowledged_when_the_clock_has_reached_i
 #[test]
 #[ignore = "slow"]
 fn concurrent_writes_keep_their_one_round_trip_while_no_version_is_ahead() {
-    for minor in [MINOR, 3] {
-        simulated(async {
-            let scene = Scene::new(4805, minor).await;
-            let clients = [&scene.busy, &scene.idle];
-            for client in clients {
-                write(client, "p", 0).await;
+    simulated(async {
+        let scene = Scene::new(4805).await;
+        let clients = [&scene.busy, &scene.idle];
+        for client in clients {
+            write(client, "p", 0).await;
+        }
+        scene.cluster.net().set_link(Link { jitter: SECOND / 100, ..Link::default() });
+        let tasks = (0..8).map(async |task| {
+            for _ in 0..10 {
+                assert_eq!(new_versions(&write(clients[task % 2], "p", 1).await), 0);
             }
-            scene.cluster.net().set_link(Link { jitter: SECOND / 100, ..Link::default() });
-            let tasks = (0..8).map(async |task| {
-                for _ in 0..10 {
-                    assert_eq!(new_versions(&write(clients[task % 2], "p", 1).await), 0);
-                }
-            });
-            join_all(tasks).await;
-            scene.ends_with(1).await;
         });
-    }
+        join_all(tasks).await;
+        scene.ends_with(1).await;
+    });
 }
 
 #[test]
 fn a_write_that_takes_a_new_version_passes_no_later_write_of_its_client() {
-    for (seed, minor) in [(4806, MINOR), (4807, 3)] {
-        simulated(async {
-            let mut scene = Scene::new(seed, minor).await;
-            scene.run_ahead(30_000).await;
-            let earlier = write(&scene.busy, "p", -1).await.version;
-            sleep(SECOND).await;
-            scene.cluster.net().set_link(Link { jitter: SECOND / 50, ..Link::default() });
-            let receipts = join_all((1..=20).map(|value| write(&scene.idle, "p", value))).await;
-            assert!(
-                receipts
-                    .iter()
-                    .all(|receipt| receipt.version > earlier && new_versions(receipt) == 1)
-            );
-            assert!(receipts.is_sorted_by(|a, b| a.version < b.version));
-            scene.ends_with(20).await;
-        });
-    }
+    simulated(async {
+        let mut scene = Scene::new(4806).await;
+        scene.run_ahead(30_000).await;
+        let earlier = write(&scene.busy, "p", -1).await.version;
+        sleep(SECOND).await;
+        scene.cluster.net().set_link(Link { jitter: SECOND / 50, ..Link::default() });
+        let receipts = join_all((1..=20).map(|value| write(&scene.idle, "p", value))).await;
+        assert!(
+            receipts.iter().all(|receipt| receipt.version > earlier && new_versions(receipt) == 1)
+        );
+        assert!(receipts.is_sorted_by(|a, b| a.version < b.version));
+        scene.ends_with(20).await;
+    });
 }
 
 #[test]
 fn covered_rows_and_resends_keep_their_versions_while_the_other_rows_win() {
     simulated(async {
-        let mut scene = Scene::new(4808, MINOR).await;
+        let mut scene = Scene::new(4808).await;
         let old = write(&scene.idle, "p", 0).await.version;
         scene.run_ahead(30_000).await;
         write(&scene.busy, "p", 1).await;
@@ -274,7 +259,7 @@ fn covered_rows_and_resends_keep_their_versions_while_the_other_rows_win() {
 #[test]
 fn a_resend_after_send_raises_only_the_rows_that_no_deletion_covers() {
     simulated(async {
-        let mut scene = Scene::new(4830, MINOR).await;
+        let mut scene = Scene::new(4830).await;
         scene.run_ahead(30_000).await;
         write(&scene.busy, "p", 1).await;
 
@@ -300,7 +285,7 @@ fn a_resend_after_send_raises_only_the_rows_that_no_deletion_covers() {
 #[test]
 fn a_point_that_joins_a_waiting_batch_wins_over_what_was_acknowledged_meanwhile() {
     simulated(async {
-        let scene = Scene::new(4809, MINOR).await;
+        let scene = Scene::new(4809).await;
         let config = WriterConfig { in_flight: 1, ..WriterConfig::default() };
         let writer = scene.idle.writer("db", config);
         scene.cut_off_idle(&scene.cluster.ids());
@@ -322,7 +307,7 @@ fn a_point_that_joins_a_waiting_batch_wins_over_what_was_acknowledged_meanwhile(
 #[ignore = "slow"]
 fn the_successor_of_a_lost_disk_reports_versions_that_only_the_other_owners_have() {
     simulated(async {
-        let mut scene = Scene::new(4810, MINOR).await;
+        let mut scene = Scene::new(4810).await;
         // The rows go with their database, so no refill can bring their version.
         create_database(&scene.busy, "scratch", 3).await;
         let fast = scene.cluster.client_ahead(55_000).await;

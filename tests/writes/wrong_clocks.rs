@@ -94,13 +94,14 @@ fn nodes_with_wrong_clocks_take_every_write() {
 #[test]
 fn an_owner_that_refuses_by_its_clock_gets_a_hint() {
     simulated(async {
-        let mut cluster = Cluster::simulated(3, 3602).await;
-        // It speaks minor 0, so it knows no clock but its own.
-        cluster.stop(THREE).await;
-        cluster.set_minor(THREE, 0);
-        cluster.set_clock(THREE, -120 * SECOND);
-        cluster.restart(THREE).await;
-        let client = cluster.client().await;
+        // The third node allows less skew than the client's clock has.
+        let plan = Plan::of(3).configured(|node, config| {
+            if node == THREE {
+                config.max_clock_skew_s = 1;
+            }
+        });
+        let mut cluster = Cluster::simulated_with(plan, 3602).await;
+        let client = cluster.client_ahead(30 * SECOND).await;
         wait_healthy(&client, &cluster.ids()).await;
         create_database(&client, "db", 3).await;
         let ledger = Ledger::new();

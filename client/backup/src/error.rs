@@ -42,8 +42,7 @@ pub enum Error {
     /// A later version has written the file.
     #[error("{} was written by a later version of Quorate", .0.display())]
     Newer(PathBuf),
-    /// A member of the cluster cannot read the files of shards that the snapshot has. Nothing was
-    /// changed.
+    /// The cluster cannot read the files of shards that the snapshot has. Nothing was changed.
     #[error(
         "the snapshot has shards of format {format}, which the cluster cannot read ({cause}), so \
          nothing was changed"
@@ -51,7 +50,7 @@ pub enum Error {
     NeedsUpgrade {
         /// The format of those files.
         format: u32,
-        /// The refusal, which names the nodes to upgrade.
+        /// The refusal of a node.
         cause: Box<quorate_client::Error>,
     },
     /// The directory is not a backup, and is not empty.

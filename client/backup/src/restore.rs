@@ -123,8 +123,8 @@ impl Restore {
     ///
     /// # Errors
     /// There is no such snapshot, a file of it is missing or damaged, or a name is taken. Or the
-    /// snapshot has files of shards that a member of the cluster is too old to read, or limits
-    /// clients that the cluster would not limit.
+    /// snapshot has files of shards that the cluster is too old to read, or limits clients that the
+    /// cluster would not limit.
     #[boxed]
     pub async fn prepare(
         client: &Client,

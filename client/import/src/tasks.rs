@@ -56,11 +56,8 @@ impl ImportContext {
         client: &Client,
         options: ImportOptions,
     ) -> Result<Self, Error> {
-        // Nodes of earlier versions report the time as zero.
-        let skew = match client.admin().definitions().await?.now_ns {
-            0 => 0,
-            now => now.cast_signed().saturating_sub(options.now()),
-        };
+        let now = client.admin().definitions().await?.now_ns;
+        let skew = now.cast_signed().saturating_sub(options.now());
         client.read_version_floor().await;
         let trusted = client.admin().trusted_time(client.options().timeout).await;
         let lead = options.env.clock.wall_ns().saturating_sub(trusted.unwrap_or(0));

@@ -99,7 +99,7 @@ pub(crate) async fn read(context: &ImportContext, plan: &ImportPlan) -> Result<I
     warn_of_losses(context, &users);
     users.retain(|user| takes_all || user.is_replaced || !user.grants.is_empty());
     if users.iter().any(|user| user.hash.is_some()) {
-        check_passwords(context, &mut users).await?;
+        check_passwords(context, &users).await?;
     }
     Ok(InfluxUsers { copied: users, logins })
 }

@@ -63,8 +63,7 @@ impl Engine {
                 let name = name.clone();
                 let database = database.clone();
 
-                // Skip the command if no query has this name. In a cluster without queries, its
-                // only effect would be to keep nodes of earlier versions from rejoining.
+                // Skip the command if no query has this name.
                 if self
                     .cluster()?
                     .admin()

@@ -92,11 +92,8 @@ async fn note_stated_copies(
     }
     let policy = source::policy(source::database(&map, Some(database))?, policy)?.name.clone();
     match client.admin().define(Edit::StateCopies { database: database.clone(), policy }).await {
-        // The statement has succeeded even if the cluster cannot record this, or the client may
-        // not.
-        Err(error) if !matches!(error.code(), Code::Unsupported | Code::Unauthorised) => {
-            Err(error.into())
-        }
+        // The statement has succeeded even if the client may not record this.
+        Err(error) if error.code() != Code::Unauthorised => Err(error.into()),
         _ => Ok(()),
     }
 }

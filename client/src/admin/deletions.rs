@@ -114,9 +114,8 @@ impl Admin<'_> {
     /// times again. The nodes free the space in the background.
     /// [`Client::preview_delete`](crate::Client::preview_delete) is the dry run.
     ///
-    /// To delete from several measurements at once, test [`MEASUREMENT_KEY`] in the condition. All
-    /// members must speak protocol 1.4 or later for that, and the dry run does not support this
-    /// key.
+    /// To delete from several measurements at once, test [`MEASUREMENT_KEY`] in the condition. The
+    /// dry run does not support this key.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -129,8 +128,8 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] if the query tests a field or has no times. [`Code::DatabaseNotFound`],
-    /// [`Code::PolicyNotFound`], [`Code::Unauthorised`]. After a [retryable](Error::retryable) error the deletion may or may not
-    /// take effect, so repeat the call.
+    /// [`Code::PolicyNotFound`], [`Code::Unauthorised`]. After a [retryable](Error::retryable)
+    /// error the deletion may or may not take effect, so repeat the call.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the deletion may still take effect. Reads may then show its values
@@ -164,9 +163,8 @@ impl Admin<'_> {
     /// all policies.
     ///
     /// # Errors
-    /// As [`Self::delete`]. [`Code::Unsupported`] while a member runs a version before protocol
-    /// 1.5, and [`Code::Invalid`] while the policies of the database still share their fields after
-    /// an upgrade.
+    /// As [`Self::delete`]. [`Code::Invalid`] while the policies of the database still share their
+    /// fields after an upgrade.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the deletion may still take effect. Reads may then show its values
@@ -203,8 +201,7 @@ impl Admin<'_> {
     /// none.
     ///
     /// # Errors
-    /// As [`Self::delete`]. [`Code::Unsupported`] while a member runs a version before protocol
-    /// 1.4, and [`Code::TooLarge`] if the names take about 1 MiB or more.
+    /// As [`Self::delete`]. [`Code::TooLarge`] if the names take about 1 MiB or more.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the deletion may still take effect. Reads may then show its values
@@ -224,9 +221,8 @@ impl Admin<'_> {
     /// it.
     ///
     /// # Errors
-    /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; the code of the
-    /// last failure if no node has answered within
-    /// [`meta_timeout`](crate::config::ClientConfig::meta_timeout).
+    /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; the code of the last failure if no node
+    /// has answered within [`meta_timeout`](crate::config::ClientConfig::meta_timeout).
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.

@@ -15,8 +15,7 @@ impl Admin<'_> {
     /// the deletions, grants, token hashes, users, continuous queries and subscriptions.
     ///
     /// # Errors
-    /// [`Code::Unavailable`] if no majority confirms the map within `timeout`, and
-    /// [`Code::Unsupported`] if all nodes run an earlier version.
+    /// [`Code::Unavailable`] if no majority confirms the map within `timeout`.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.

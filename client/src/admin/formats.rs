@@ -20,8 +20,7 @@ impl Admin<'_> {
     /// [image](super::ImageDownload::format). It asks `node`, or else any member.
     ///
     /// # Errors
-    /// [`Code::Unsupported`] if a member must be upgraded first, and [`Code::NotReady`] if the
-    /// version of some member is not known.
+    /// [`Code::Unsupported`] if the node must be upgraded first.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
@@ -40,7 +39,7 @@ impl Admin<'_> {
     /// one. A large shard takes many minutes.
     ///
     /// # Errors
-    /// As [`Self::shard_digest`] and [`Self::check_shard_format`].
+    /// As [`Self::shard_digest`].
     ///
     /// # Cancel safety
     /// If the call is cancelled, the node may have done all, some or none of the work. It is safe

@@ -1,8 +1,7 @@
 //! Lets a gateway tell the nodes that it has lost data, such as points received over UDP, or has
 //! refused writes. The nodes show this to operators as a notice.
 //!
-//! Invariant: the call returns within its timeout, and skips the nodes that are down or of an
-//! earlier version.
+//! Invariant: the call returns within its timeout, and skips the nodes that are down.
 
 use std::time::Duration;
 

@@ -40,8 +40,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] with the reason if the wish can never be fulfilled, because the other
-    /// nodes are too few or too full. [`Code::Unsupported`] while a member runs an earlier
-    /// version. After a [retryable](Error::retryable) error, repeat the call.
+    /// nodes are too few or too full. After a [retryable](Error::retryable) error, repeat the call.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.

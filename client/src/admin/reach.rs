@@ -2,8 +2,7 @@
 //! and from their gateways.
 //!
 //! Invariant: a connection from one side to a node is reported as failing only if it was tried just
-//! now. A node of an earlier version cannot make such attempts, so no failure is ever reported for
-//! connections from it.
+//! now.
 
 use std::{sync::Arc, time::Duration};
 
@@ -114,7 +113,6 @@ impl Admin<'_> {
                     }));
                     break;
                 }
-
                 Err(error) if failing.is_empty() => failing.push(own(Some(error.to_string()))),
                 Err(_) => {}
             }
@@ -128,8 +126,7 @@ impl Admin<'_> {
     /// node's certificate, and the process at `addr` must present a certificate with the same name.
     ///
     /// # Errors
-    /// [`Error::Unreachable`] if this client does not reach the member. [`Code::Unsupported`] if
-    /// the member runs an earlier version.
+    /// [`Error::Unreachable`] if this client does not reach the member.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.

@@ -77,7 +77,6 @@ async fn ask(
     timeout: Duration,
 ) -> Result<(Recovery, Vec<Standing>), Error> {
     let node = admin.core.name_of(connection.node());
-
     let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     let request = Recover { deadline_ms, step };
     let deadline = deadline_in(timeout) + ANSWER_GRACE;

@@ -95,8 +95,7 @@ impl Admin<'_> {
     /// the node continues.
     ///
     /// # Errors
-    /// As [`Self::shard_digest`]. Owners
-    /// that are down are not an error; the report names them.
+    /// As [`Self::shard_digest`]. Owners that are down are not an error; the report names them.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the node may have done all, some or none of the work. It is safe

@@ -120,8 +120,8 @@ impl Admin<'_> {
     /// returns the same digests, each of those owners has every acknowledged value.
     ///
     /// # Errors
-    /// As [`Self::shard_digest`]. The code is `Io` if the copy may lack values, `StaleEpoch` if
-    /// this client's map is out of date, and `Unsupported` if the node runs an earlier version.
+    /// As [`Self::shard_digest`]. The code is `Io` if the copy may lack values, and `StaleEpoch` if
+    /// this client's map is out of date.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
@@ -147,8 +147,7 @@ impl Admin<'_> {
     /// Returns the time range and the approximate number of one node's rows in a shard.
     ///
     /// # Errors
-    /// As [`Self::shard_digest`]. A node of an earlier version refuses this request unless it comes
-    /// from another node.
+    /// As [`Self::shard_digest`].
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.

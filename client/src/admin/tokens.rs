@@ -111,8 +111,7 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::AlreadyExists`] if a token has this name. If an earlier call got no answer, that
     /// call may have created the token; its secret is lost, so revoke it. Also
-    /// [`Code::DatabaseNotFound`], [`Code::Invalid`] and [`Code::Unauthorised`];
-    /// and the errors of
+    /// [`Code::DatabaseNotFound`], [`Code::Invalid`] and [`Code::Unauthorised`]; and the errors of
     /// [`Self::change_metadata`].
     ///
     /// # Cancel safety
@@ -138,8 +137,8 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] if there is no token of this name, or if `rights.admin` is set: only a new
-    /// token can be an admin. [`Code::DatabaseNotFound`], [`Code::Unauthorised`];
-    /// as [`Self::change_metadata`].
+    /// token can be an admin. [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; as
+    /// [`Self::change_metadata`].
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.

@@ -2,8 +2,8 @@
 //! subscriptions. Only one gateway runs that work at a time. It holds a lease, called the *turn*,
 //! and stores its progress on the nodes so that the next gateway can continue.
 //!
-//! Invariant: a call to all nodes ends within its timeout, and leaves out the nodes that are silent
-//! or of an earlier version.
+//! Invariant: a call to all nodes ends within its timeout, and leaves out the nodes that are
+//! silent.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -102,7 +102,6 @@ impl Admin<'_> {
     fn ask_all<R>(
         self,
         request: impl Fn(NodeId) -> (R, Bytes),
-
         timeout: Duration,
     ) -> futures_util::stream::BoxStream<'static, (NodeId, R::Reply, Bytes)>
     where

@@ -66,8 +66,8 @@ pub struct DatabaseUsage {
     pub unmeasured: Vec<(ShardId, String)>,
     /// The bytes of the files of all copies, without journals.
     pub disk_bytes: u64,
-    /// The names of the owners that are down. Some or all of their files
-    /// are missing from `disk_bytes`.
+    /// The names of the owners that are down. Some or all of their files are missing from
+    /// `disk_bytes`.
     pub uncounted_nodes: Vec<String>,
 }
 
@@ -216,7 +216,6 @@ impl Admin<'_> {
     async fn measure(self, node: NodeId, request: &Measure) -> Result<Measures, Error> {
         self.core.dialled_connection(node, Instant::now() + LIVENESS_TIMEOUT).await?;
         let name = self.core.name_of(node);
-
         let (Measured {}, payload) = self.exchange(node, request, MEASURE_TIMEOUT).await?;
         let mut measures: Measures = self.decode(node, &payload)?;
         for (_, why) in &mut measures.failed {

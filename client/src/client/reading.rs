@@ -344,9 +344,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Refused`] if the database or policy does not exist, if the nodes are too old
-    /// (`Unsupported`) or have too many subscribers (`Busy`), or if no owner of a shard is up
-    /// (`Unavailable`).
+    /// [`Error::Refused`] if the database or policy does not exist, if the nodes have too many
+    /// subscribers (`Busy`), or if no owner of a shard is up (`Unavailable`).
     ///
     /// # Cancel safety
     /// Cancel safe. Cancelling the call ends the subscription.

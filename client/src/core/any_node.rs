@@ -45,7 +45,6 @@ impl ClientCore {
     /// last node that has failed, or with [`Code::Unavailable`] if none is up within `timeout`.
     pub(crate) async fn ask_any<R: Request<Reply: Send> + Send + Sync>(
         &self,
-
         request: impl Fn(MetaIndex) -> R + Sync,
         timeout: Duration,
     ) -> Result<(R::Reply, Bytes), Error> {
@@ -86,7 +85,6 @@ impl ClientCore {
     /// [`Error::Refused`] with the code of the last failure.
     pub(crate) async fn ask_until<R: Request<Reply: Send> + Send + Sync>(
         &self,
-
         request: impl Fn(MetaIndex, u32) -> R + Sync,
         payload: Bytes,
         deadline: Instant,
@@ -112,7 +110,6 @@ impl ClientCore {
     /// tried only after that node has failed.
     pub(crate) async fn ask_one_at_a_time<R: Request>(
         &self,
-
         request: impl Fn(MetaIndex, u32) -> R,
         payload: Bytes,
         deadline: Instant,
@@ -192,7 +189,6 @@ impl ClientCore {
     async fn attempt<R: Request>(
         &self,
         connection: Arc<Connection>,
-
         request: &impl Fn(MetaIndex, u32) -> R,
         payload: &Bytes,
         deadline: Instant,

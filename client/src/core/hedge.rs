@@ -45,7 +45,6 @@ impl HedgeOptions<'_> {
     pub(crate) const fn until(deadline: Instant) -> Self {
         Self {
             deadline,
-
             excluded_nodes: &[],
             retries_failed_nodes: false,
             is_large: false,

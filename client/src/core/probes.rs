@@ -331,8 +331,8 @@ pub(super) fn next_check(begun: Instant) -> Instant {
     Instant::now() + begun.elapsed().clamp(MIN_PATIENCE, MIN_PATIENCE * 5)
 }
 
-/// Asks a node for its vitals, which are its disk latencies and its map index. A node of protocol 1.9
-/// reports fewer latencies.
+/// Asks a node for its vitals, which are its disk latencies and its map index. A node of protocol
+/// 1.9 reports fewer latencies.
 pub(super) async fn read_vitals(connection: &Connection, deadline: Instant) -> Option<DiskVitals> {
     if connection.welcome().minor >= ReadDiskVitals::MINOR {
         return Some(connection.request(&ReadDiskVitals {}, Bytes::new(), deadline).await.ok()?.0);

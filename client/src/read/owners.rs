@@ -77,7 +77,6 @@ impl<R: PagedRequest> QuorumReader<R> {
             sources: Vec::new(),
             last_key: after,
             retries: OwnerRetries::default(),
-
             stall_timeout: Duration::ZERO,
         }
     }

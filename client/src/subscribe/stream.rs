@@ -80,7 +80,6 @@ async fn check_journal(
 ) -> bool {
     let core = &shared.core;
     let mut has_answered = false;
-
     for shards in requested.chunks(MAX_FOLLOWED) {
         let names = |&(shard, _): &(ShardId, bool)| FollowShard {
             shard,

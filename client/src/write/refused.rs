@@ -1,8 +1,8 @@
 //! Sends the good rows of a part again, after nodes have refused the part because of some rows.
 //! Those rows exceed the limit on series, or have a time too far in the future.
 //!
-//! A node refuses such a part as a whole, and reports the rows that are at fault. A node before
-//! minor version 6 reports none, so the part is then bisected. Each subset of rows that is sent
+//! A node refuses such a part as a whole, and reports the rows that are at fault. If the reports
+//! neither divide the rows nor decide them, the part is bisected. Each subset of rows that is sent
 //! again is called a *piece*.
 //!
 //! Invariants:

@@ -107,7 +107,7 @@ pub struct Replicas {
     marks: BTreeSet<HeldMark>,
     /// The replicas that their own nodes report as incomplete.
     incomplete: BTreeSet<(ShardId, NodeId)>,
-    /// How far each node has compared its replicas. Nodes of earlier versions do not compare.
+    /// How far each node has compared its replicas.
     comparisons: BTreeMap<NodeId, Comparisons>,
 }
 

@@ -43,7 +43,7 @@ pub struct Survey {
     pub asked: Option<NodeId>,
     /// For each node that did not answer, the reason in words.
     pub reasons: BTreeMap<NodeId, String>,
-    /// The notices of each node. Nodes of earlier versions send none, and have no entry.
+    /// The notices of each node.
     pub notices: BTreeMap<NodeId, Vec<Notice>>,
     /// The names of nodes that are joining.
     pub joining: BTreeSet<String>,
@@ -57,11 +57,10 @@ pub struct Survey {
     /// The nodes that the asking client has found much slower than the others.
     #[doc(hidden)]
     pub slow: Vec<NodeId>,
-    /// The bytes that wait in each queue, by holder and target. Nodes up to 0.1.5 report none.
+    /// The bytes that wait in each queue, by holder and target.
     #[doc(hidden)]
     pub pending_bytes: BTreeMap<(NodeId, NodeId), u64>,
-    /// The hints that are in the quarantine of each queue now, by holder and target. Nodes up to
-    /// 0.1.7 report none.
+    /// The hints that are in the quarantine of each queue now, by holder and target.
     #[doc(hidden)]
     pub in_quarantine: BTreeMap<(NodeId, NodeId), u64>,
     /// The nodes to which the asking client has had a connection at some time; see

@@ -117,7 +117,6 @@ impl Meta {
     #[boxed]
     pub async fn succeed(&self, cluster: ClusterId, node: NodeId) -> Result<(), MetaError> {
         let store = self.store()?;
-
         store.persist(move |store, txn| go_on(store, txn, cluster, node)).await?;
         // Opening the state machine publishes the new map.
         MapStateMachine::open(store, Arc::clone(&self.map_history), Arc::clone(&self.gate))?;
@@ -138,7 +137,6 @@ pub fn former_map(dir: &Path) -> Result<ClusterMap, StoreError> {
 fn go_on(
     store: &MetaTables,
     txn: &mut RwTxn<'_>,
-
     cluster: ClusterId,
     node: NodeId,
 ) -> Result<(), StoreError> {

@@ -128,7 +128,6 @@ impl MapHistory {
     pub(super) fn since_for(&self, after: MetaIndex, has_schemas: bool) -> News {
         let mut recent = self.recent.locked();
         let map = Arc::clone(&recent.map);
-
         let mut news = News { index: map.index, map, has_schemas, ..News::default() };
         if after >= news.index {
             return news;

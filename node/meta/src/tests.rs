@@ -35,8 +35,6 @@ struct Net {
     snapshots: std::sync::atomic::AtomicU64,
     /// Extra delay in milliseconds for messages of more than 200 bytes.
     slow_ms: std::sync::atomic::AtomicU64,
-    /// Whether nodes are too old to be asked to lead.
-    old: AtomicBool,
 }
 
 /// One node's transport.

@@ -79,7 +79,6 @@ impl VersionGate {
             .run(move |store| store.write(|store, txn| store.put(txn, NODE_VERSIONS_KEY, &spoken)));
         written.await?;
         self.spoken.locked().insert(node, minor);
-
         Ok(())
     }
 
@@ -218,32 +217,17 @@ mod tests {
     #[test]
     fn who_is_replaced_need_not_know_how() {
         let two = map(&[NodeState::Active, NodeState::Active]);
-        let replace = |old| Change::Replace {
-            old: NodeId(old),
-            name: "n2".to_owned(),
-            addr: "host:3".to_owned(),
-            zone: None,
-            instance: 3,
-        };
-        assert!(gate(&[(1, 1), (2, 0)]).check(&two, &replace(2)).is_ok());
-        assert!(gate(&[(1, 1)]).check(&two, &replace(2)).is_ok());
-        assert!(gate(&[(1, 1), (2, 0)]).check(&two, &replace(1)).is_err());
+        let check =
+            |gate: VersionGate, lost| gate.check_minor(&two, OLDEST_MINOR + 1, Some(NodeId(lost)));
+        assert!(check(gate(&[(1, 1), (2, 0)]), 2).is_ok());
+        assert!(check(gate(&[(1, 1)]), 2).is_ok());
+        assert!(check(gate(&[(1, 1), (2, 0)]), 1).is_err());
     }
 
     #[test]
-    fn a_leave_is_counted_as_soon_as_every_member_knows_how() {
+    fn a_leave_is_counted_although_no_member_has_said_its_version() {
         let two = map(&[NodeState::Active, NodeState::Active]);
-        let asked = Change::LeaveNode { node: NodeId(2) };
-        let newest = |gate: &VersionGate| gate.newest(&two, asked.clone());
-        assert_eq!(newest(&gate(&[(1, 1), (2, 0)])), asked);
-        assert_eq!(newest(&gate(&[(1, 1)])), asked);
-        assert_eq!(newest(&gate(&[(1, 1), (2, 1)])), Change::Leave { node: NodeId(2) });
-        let later = gate(&[(1, 1)]);
-        later.set_level(1);
-        assert_eq!(
-            newest(&later),
-            Change::Leave { node: NodeId(2) },
-            "all that are members know it"
-        );
+        let node = NodeId(2);
+        assert_eq!(gate(&[]).newest(&two, Change::LeaveNode { node }), Change::Leave { node });
     }
 }

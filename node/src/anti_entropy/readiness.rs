@@ -47,9 +47,8 @@ const HURRIED_FOR: Duration = Duration::from_secs(3);
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
 /// Whether it is worth waiting for a comparison of replicas with the member `node`. That is so if
-/// the member is connected, and its condition is no worse than `worst`. Just
-/// after this node's start, the condition is ignored, and a member that is still being dialled
-/// counts too.
+/// the member is connected and its condition is no worse than `worst`. Just after this node's
+/// start, the condition is ignored, and a member that is still being dialled counts too.
 pub(super) fn is_awaited(anti_entropy: &AntiEntropy, node: NodeId, worst: PeerCondition) -> bool {
     let is_dialling = || {
         anti_entropy
@@ -191,14 +190,12 @@ impl AntiEntropy {
 
         let map = &self.cx.routing.current().map;
         let backlogs = self.backlogs.locked();
-        // A member is heard if it has answered over its present connection, or is connected but too
-        // old to be asked.
+        // A member is heard if it has answered over its present connection.
         let is_heard = |node: &NodeId| {
             let connection = self.cx.connection(*node);
             let answered = backlogs.get(node).filter(|backlog| backlog.process.is_some());
             connection.is_some_and(|connection| {
-                self.cx.connection(*node).is_none()
-                    || answered.is_some_and(|process| process.connection == connection.stable_id())
+                answered.is_some_and(|process| process.connection == connection.stable_id())
             })
         };
         let others = map.active_nodes().map(|node| node.id).filter(|node| *node != self.cx.node);

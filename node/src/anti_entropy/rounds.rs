@@ -71,7 +71,7 @@ const MAX_DUE_PER_ROUND: usize = 32;
 /// be on their way.
 const IN_FLIGHT_NS: u64 = 60_000_000_000;
 
-type ArrivalsAnswer = (ArrivalList, ShardArrivals, Option<HintReport>);
+type ArrivalsAnswer = (ArrivalList, ShardArrivals, HintReport);
 /// The kind of a comparison: its cause, whether it covers the whole shard, and its speed.
 type ComparisonKind = (ComparisonCause, bool, RepairPacing);
 
@@ -261,9 +261,8 @@ impl ComparisonScheduler {
             backlog.retain(|shard| listed.contains(&shard) || is_shared(&snapshot, shard, pair));
         }
 
-        let (held, awaited) = report.map(|report| (report.held, report.awaited)).unzip();
-        anti_entropy.repairs.hint_limit.heard(connection, head.hints, held);
-        backlog.awaited = awaited.unwrap_or_default();
+        anti_entropy.repairs.hint_limit.heard(connection, head.hints, report.held);
+        backlog.awaited = report.awaited;
         anti_entropy.ledger.keep_unmatched(&mut list);
         backlog.connection = connection.stable_id();
         backlog.has_hints = head.hints > 0;
@@ -493,9 +492,8 @@ async fn arrivals(
     let (head, list) =
         connection.exchange(&request, Bytes::from(payload), deadline, MAX_ANSWER_BYTES).await?;
     let unreadable = |error| malformed(&anti_entropy.cx, &error);
-    let (list, rest) = postcard::take_from_bytes(&list).map_err(unreadable)?;
-    let report = (!rest.is_empty()).then(|| postcard::from_bytes(rest));
-    Ok((head, list, report.transpose().map_err(unreadable)?))
+    let (list, report) = postcard::from_bytes(&list).map_err(unreadable)?;
+    Ok((head, list, report))
 }
 
 fn malformed(cx: &NodeContext, error: &postcard::Error) -> RequestError {

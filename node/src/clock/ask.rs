@@ -49,7 +49,6 @@ impl ClusterClock {
         // The members are unknown before the first map.
         if map.index.0 > 0 {
             let others = map.nodes.iter().filter(|node| node.is_member() && node.id != own);
-
             let others: Vec<_> = others.map(|node| node.id).collect();
             self.judge_by(&others);
             // A map from before this node joined may lack other members too.

@@ -138,7 +138,6 @@ impl VersionFloor {
         let mut state = self.state();
         state.reached_by_member.retain(|node, _| others.contains(node));
         state.others = Some(others);
-
         state.follow_majority();
     }
 }

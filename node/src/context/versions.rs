@@ -73,7 +73,6 @@ impl NodeContext {
         }
         let others: Vec<_> =
             map.active_nodes().map(|node| node.id).filter(|id| *id != self.node).collect();
-
         self.clocks.floor.judge_by(others);
         // Keep the version of the newest deletion reachable for clients. Otherwise the deletion
         // would cover every later write.

@@ -103,7 +103,7 @@ pub(crate) async fn send_final_contact(membership: &ClusterMembership) {
     asked.join_all().await;
 }
 
-/// One connection to each member .
+/// One connection to each member.
 fn members(cx: &NodeContext) -> Vec<Arc<Connection>> {
     let mut members: BTreeMap<NodeId, Arc<Connection>> = BTreeMap::new();
     for connection in cx.pool.up() {

@@ -319,7 +319,7 @@ async fn limit_access(
 
 /// Names the holders of rights, such as tokens and users, that have more rights now than the lost
 /// cluster gave them. This is used when no record says whether the old or the current rights are
-/// newer. That happens after a recovery with nodes of an earlier version, and after two separate
+/// newer. That happens after a recovery that an earlier version has made, and after two separate
 /// recoveries of one cluster.
 fn differences(cx: &NodeContext, map: &ClusterMap, former: &Former) -> Vec<String> {
     let gap = cx.meta.gaps().into_iter().find(|gap| gap.cluster == former.map.cluster);

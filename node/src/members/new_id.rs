@@ -66,8 +66,7 @@ async fn request_new_id(
     instance: &mut Option<u128>,
 ) -> Result<NodeId, String> {
     if !membership.freshness.has_lost() {
-        let why = "other members have not answered yet: start those that are down, and upgrade \
-                   older ones";
+        let why = "other members have not answered yet: start those that are down";
         return Err(why.to_owned());
     }
     if let Some(other) = membership.duplicates.taken() {

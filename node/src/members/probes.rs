@@ -104,7 +104,6 @@ impl ClusterMembership {
         let failed = |code, why: &str| self.cx.failure(code, format!("node {name}: {why}"));
         let connection = self.cx.connection(request.from).filter(|_| !request.forwarded);
         let connection = connection.ok_or_else(|| failed(Code::Unavailable, "it is down"))?;
-
         let request = Probe { forwarded: true, ..request };
         match connection.exchange(&request, Bytes::new(), deadline, 0).await {
             Ok((probed, _)) => Ok(probed),

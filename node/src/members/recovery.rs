@@ -217,7 +217,6 @@ async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> RaftL
 /// The state of the log at the other end of a connection, or the reason why it is unknown.
 pub(super) async fn standing_of(connection: &Arc<Connection>, deadline: Instant) -> RaftLogReport {
     let node = connection.node();
-
     let left = deadline.saturating_duration_since(Instant::now());
     let deadline_ms = u32::try_from(left.as_millis()).unwrap_or(MAX_DEADLINE_MS);
     let request = Recover { deadline_ms, step: RecoverStep::Tell };

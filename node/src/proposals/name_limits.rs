@@ -2,11 +2,11 @@
 //!
 //! A cluster begins with the lower limits of earlier releases. The Raft command `AllowManyFields`
 //! raises the limit of fields in a measurement. `AllowManyMeasurements` raises the limit of
-//! measurements in a database, and also enables a limit on the total size of all names. Members of
-//! earlier releases cannot apply these commands, so they are proposed only when they are needed.
+//! measurements in a database, and also enables a limit on the total size of all names. They are
+//! proposed only when they are needed.
 //!
-//! Invariant: a command is refused because of a lower limit only while some member cannot apply the
-//! higher one. A cluster with few names has no command about these limits in its log.
+//! Invariant: no command is refused because of a lower limit. A cluster with few names has no
+//! command about these limits in its log.
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -14,7 +14,7 @@ use quorate_protocol::{
     code::Code,
     message::{Failure, Propose, Proposed},
     restore::RestoreStep,
-    schema::{MAX_FIELDS, MAX_MEASUREMENTS, MAX_NAME_BYTES},
+    schema::MAX_NAME_BYTES,
 };
 use tokio::time::Instant;
 
@@ -56,55 +56,32 @@ async fn submit_fields(
 ) -> Result<(Proposed, Option<Bytes>), Failure> {
     let map = cx.meta.map();
     if !map.allows_many_measurements && map.name_bytes() >= BOUNDED_FROM {
-        // With a member of an earlier release this fails, and the total size stays unlimited.
+        // If this fails, the next change that adds fields tries again.
         let _ = submit(cx, request, Change::AllowManyMeasurements, deadline).await;
     }
 
-    // Each row says whether the limit is raised already, which command raises it, what the higher
-    // limit is, and what it counts.
+    // Each row says whether the limit is raised already, and which command raises it.
     let limits = [
-        (map.allows_many_fields, Change::AllowManyFields, MAX_FIELDS, "fields per measurement"),
-        (
-            map.allows_many_measurements,
-            Change::AllowManyMeasurements,
-            MAX_MEASUREMENTS,
-            "measurements per database",
-        ),
+        (map.allows_many_fields, Change::AllowManyFields),
+        (map.allows_many_measurements, Change::AllowManyMeasurements),
     ];
     drop(map);
 
     let mut answer = submit(cx, request, change.clone(), deadline).await?;
-    let mut after_upgrade = Vec::new();
-    for (is_raised, raise, most, unit) in limits {
-        if is_raised || limit_refusal(&mut answer.0.outcome).is_none() {
-            continue;
+    for (is_raised, raise) in limits {
+        if !is_raised && has_met_limit(&answer.0.outcome) {
+            submit(cx, request, raise, deadline).await?;
+            answer = submit(cx, request, change.clone(), deadline).await?;
         }
-        match submit(cx, request, raise, deadline).await {
-            Ok(_) => answer = submit(cx, request, change.clone(), deadline).await?,
-            // Some member is too old for the higher limit, so the refusal stands. `Malformed` comes
-            // from a leader of an earlier release, which cannot even decode the command.
-            Err(failure) if matches!(failure.code, Code::Unsupported | Code::Malformed) => {
-                after_upgrade.push(format!("{most} {unit}"));
-            }
-            Err(failure) => return Err(failure),
-        }
-    }
-
-    // The code of a refusal does not say which limit has caused it, so the text names each limit
-    // that an upgrade would raise.
-    if let Some(detail) = limit_refusal(&mut answer.0.outcome)
-        && !after_upgrade.is_empty()
-    {
-        *detail = format!("{detail}; upgrading every node allows {}", after_upgrade.join(" and "));
     }
     Ok(answer)
 }
 
-/// The text of the refusal, if a limit has refused the change or a part of it.
-fn limit_refusal(outcome: &mut Outcome) -> Option<&mut String> {
-    match outcome {
-        Outcome::Partly { code: Code::LimitExceeded, detail }
-        | Outcome::Refused { code: Code::LimitExceeded, detail } => Some(detail),
-        _ => None,
-    }
+/// Whether a limit has refused the change or a part of it.
+const fn has_met_limit(outcome: &Outcome) -> bool {
+    matches!(
+        outcome,
+        Outcome::Partly { code: Code::LimitExceeded, .. }
+            | Outcome::Refused { code: Code::LimitExceeded, .. }
+    )
 }

@@ -131,11 +131,9 @@ impl HintLimit {
             .filter(|limit| (1..DrainConfig::default().rate_limit).contains(limit))
     }
 
-    /// Records a member's answer. An earlier release reports only the number of its hints.
-    pub(crate) fn heard(&self, connection: &Connection, hints: u64, backlog: Option<HintBacklog>) {
-        let assumed = |rate_limit| HintBacklog { rate_limit, bytes: u64::MAX, shards: None };
-        let backlog = backlog.or_else(|| self.assumed_limit().map(assumed));
-        let backlog = backlog.filter(|backlog| hints > 0 && backlog.rate_limit > 0);
+    /// Records a member's answer.
+    pub(crate) fn heard(&self, connection: &Connection, hints: u64, backlog: HintBacklog) {
+        let backlog = Some(backlog).filter(|backlog| hints > 0 && backlog.rate_limit > 0);
         let is_long = backlog.as_ref().is_some_and(|backlog| backlog.bytes > backlog.rate_limit);
 
         let node = connection.node();

@@ -3,8 +3,7 @@
 //! Invariants: such a shard is re-replicated as after a lost disk ([`super::rebuild`]), because the
 //! other owners alone cannot tell whether some write existed only on the lost copies. Until the
 //! cluster knows of the loss, this node refuses fences, and its marks about itself do not end
-//! ([`super::marks`]). The node reports again at each start and after each further loss. While a
-//! member runs an earlier release, only the marks restore the data.
+//! ([`super::marks`]). The node reports again at each start and after each further loss.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -13,19 +12,16 @@ use std::{
 
 use quorate_protocol::{
     change::Change,
-    code::Code,
     id::{MetaIndex, ShardId},
     message::Failure,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::{RepairService, rebuild::propose};
 use crate::routing::RoutingSnapshot;
 
 /// The pause before a report is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How long a report waits for members whose version is unknown, because they may be gone for good.
-const UNHEARD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tells the cluster of each loss, for as long as the node runs.
 pub(crate) async fn report(repairs: Arc<RepairService>) {
@@ -47,7 +43,6 @@ pub(crate) async fn report(repairs: Arc<RepairService>) {
 
 /// Reports the first `losses` losses, and then records the shards that become whole again.
 async fn report_once(repairs: &Arc<RepairService>, losses: u64) {
-    let begun = Instant::now();
     let index = loop {
         let snapshot = repairs.cx.routing.current();
         // A node that rebuilds its metadata sees maps from before it joined.
@@ -58,17 +53,7 @@ async fn report_once(repairs: &Arc<RepairService>, losses: u64) {
             }
             match propose(&repairs.cx, Change::Lose { node: repairs.cx.node, shards: lost }).await {
                 Ok(index) => break Some(index),
-                Err(Failure { code, detail: why, .. })
-                    if code == Code::Unsupported
-                        || (code == Code::NotReady && begun.elapsed() >= UNHEARD_TIMEOUT) =>
-                {
-                    tracing::info!(
-                        why,
-                        "cannot report the lost shards to the cluster; repair marks will restore \
-                         their data instead"
-                    );
-                    break None;
-                }
+
                 Err(Failure { code, detail: why, .. }) => {
                     tracing::debug!(
                         %code,

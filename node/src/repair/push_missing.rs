@@ -119,7 +119,6 @@ async fn send(target: &SourceReplica<'_>, region: ShardRegion) -> Result<(), Rec
     let ShardRegion { from, to, slice } = region;
     let SourceReplica { repairs, shard, .. } = *target;
     let failed = |error: ScanError| ReconcileError::Here(repairs.replicas.scan_failure(&error));
-
     let filter = ScanFilter { from, to, slice, takes_bundles: true, ..ScanFilter::default() };
     let scan = repairs.shards.repair_scan(shard, filter).await;
     let mut scan = scan.map_err(|error| failed(error.into()))?;

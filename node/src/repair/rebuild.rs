@@ -540,7 +540,6 @@ pub(crate) async fn fence(
     }
     let connection = repairs.cx.connection(owner);
     let connection = connection.ok_or("it is not connected")?;
-
     let request = Fence { meta_index: index };
     let answer = connection.request(&request, Bytes::new(), Instant::now() + FENCE_TIMEOUT).await;
     answer.map(drop).map_err(|error| error.to_string())

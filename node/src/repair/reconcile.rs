@@ -55,7 +55,6 @@ pub(super) enum ReconcileError {
     Sick,
     #[error("the repair waits for hints whose delivery is rate-limited")]
     Postponed,
-
     #[error("{0}")]
     There(#[from] RequestError),
     #[error("its response ended prematurely")]
@@ -98,8 +97,8 @@ pub(super) async fn reconcile(
 }
 
 impl<'a> SourceReplica<'a> {
-    /// Prepares another owner as a source of rows: checks its connection, and asks for
-    /// the time range that its copy covers.
+    /// Prepares another owner as a source of rows: checks its connection, and asks for the time
+    /// range that its copy covers.
     pub(super) async fn reach(
         repairs: &'a Arc<RepairService>,
         owner: NodeId,

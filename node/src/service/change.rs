@@ -124,7 +124,6 @@ impl NodeServices {
         self.lock_before(&change, deadline).await?;
         if !request.forwarded {
             self.keep_copies_before(&change).await?;
-
             self.allow_names_before(&change).await?;
             self.separate_schemas_before(&change, deadline).await?;
         }
@@ -133,8 +132,7 @@ impl NodeServices {
         let (mut proposed, forwarded) =
             name_limits::submit_raising_limits(&self.cx, request, change, deadline).await?;
 
-        // A client with grants may not see the whole map, and a minimal one cannot read
-        // all of it.
+        // A client with grants may not see the whole map, and a minimal one cannot read all of it.
         let is_limited = (!asker.identity.permits(Role::Admin)
             && !self.cx.meta.map().grants.is_empty())
             || asker.is_minimal();

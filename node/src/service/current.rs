@@ -40,8 +40,8 @@ impl NodeServices {
         }
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         if peer.is_minimal() {
-            // A minimal client reads with any map that it gets, so give members that
-            // are down time to come back.
+            // A minimal client reads with any map that it gets, so give members that are down time
+            // to come back.
             while self.membership.catch_up(deadline).await.is_err() && Instant::now() < deadline {
                 self.cx.pool.nudge_all();
                 sleep_until(deadline.min(Instant::now() + RETRY_PAUSE)).await;

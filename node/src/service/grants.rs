@@ -46,7 +46,8 @@ const MINIMAL_OPS: [u16; 8] = [
     HintFate::OP,
 ];
 /// The message with which a minimal client is refused a scan.
-const OTHER_TYPES: &str = "a field has another type in this retention policy than in another one, which this client's version cannot handle; upgrade it";
+const OTHER_TYPES: &str = "a field has another type in this retention policy than in another one, \
+                           which this client's version cannot handle; upgrade it";
 
 /// The data that a request touches.
 struct RequestScope {

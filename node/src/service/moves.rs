@@ -30,7 +30,6 @@ impl NodeServices {
         // An older map could lack the node that was added for this wish.
         self.membership.catch_up(deadline).await?;
         let known = self.cx.map_at(self.cx.meta.map().index.max(meta_index)).await?;
-
         let map =
             meta::with_wish(&known, wish).map_err(|(code, why)| self.cx.failure(code, why))?;
         let loads = self.moves.loads(&map, deadline).await;

@@ -113,19 +113,21 @@ impl NodeServices {
         self.in_epoch(shard, epoch)
     }
 
-    /// Like [`Self::readable_in`], for a minimal client, which names no epoch at any level.
-    async fn readable_without_epoch(
+    /// Like [`Self::readable_in`], for a minimal client, which need not name an epoch at any level.
+    async fn readable_for_minimal_client(
         &self,
         shard: ShardId,
         index: MetaIndex,
         scope: ReadScope<'_>,
+        epoch: Option<Epoch>,
     ) -> Result<(), Failure> {
         let (_, from, to) = scope;
         let _waiting = self.cx.disk.begin(Call::Admission);
-        self.readable_at(shard, index, None).await?;
+        self.readable_at(shard, index, epoch).await?;
         self.anti_entropy.counts_for_quorum(shard, (from, to), true).await?;
         self.has_same_deletions(shard, index, scope).await?;
-        self.has_same_owners(shard, index)
+        self.has_same_owners(shard, index)?;
+        self.in_epoch(shard, epoch)
     }
 
     /// Waits for the map of a reader of many shards.

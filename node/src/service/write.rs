@@ -66,9 +66,9 @@ fn answer(metric: &'static str, result: Result<Sequence, BatchRefusal>) -> Answe
 
 impl NodeServices {
     /// Stores a client's batch, and lists its deleted and refused rows. `is_ahead` says whether the
-    /// client knows its version to be ahead of the clock. A minimal client cannot say that.
-    /// The work continues if the client disconnects. Hints then stop waiting for space in their
-    /// queue, because no budget counts their bytes any more.
+    /// client knows its version to be ahead of the clock. A minimal client cannot say that. The
+    /// work continues if the client disconnects. Hints then stop waiting for space in their queue,
+    /// because no budget counts their bytes any more.
     pub(crate) async fn live_write(
         self: &Arc<Self>,
         peer: &Peer,
@@ -166,8 +166,8 @@ impl NodeServices {
             return Ok((OrderedWritten { written, ahead }, named));
         }
 
-        // A minimal client can only fail the whole part, and it would retry after a
-        // code that it does not know.
+        // A minimal client can only fail the whole part, and it would retry after a code that it
+        // does not know.
         if let Some(copy) = &mut written.copy {
             copy.error.get_or_insert(Code::Invalid);
         }
@@ -175,8 +175,8 @@ impl NodeServices {
     }
 
     /// Whether the version of a live write is ahead, so that later writes must be told of it. A
-    /// client cannot know that its own clock is wrong, and a minimal client declares
-    /// nothing, so the cluster's clock is checked too.
+    /// client cannot know that its own clock is wrong, and a minimal client declares nothing, so
+    /// the cluster's clock is checked too.
     fn is_ahead(&self, version: Version, declared: Option<bool>) -> bool {
         let lead = Duration::from_nanos(version.0.saturating_sub(self.cx.clocks.now()));
         match declared {

@@ -3,8 +3,9 @@
 //! Invariants: a peer of another cluster, a peer that expects another node, and a peer that claims
 //! a node id without the certificate of that node each get a close code of their own. A refused
 //! peer gets that code before its stream ends. Both sides speak the lower of their two minor
-//! versions, and only a minimal client may speak one below the oldest. The stream of `Hello` continues as the peer's first lane, unless the connection is
-//! direct. [`crate::server`] limits how long the handshake may take.
+//! versions, and only a minimal client may speak one below the oldest. The stream of `Hello`
+//! continues as the peer's first lane, unless the connection is direct. [`crate::server`] limits
+//! how long the handshake may take.
 
 use std::{net::SocketAddr, sync::Arc};
 

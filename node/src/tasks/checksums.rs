@@ -17,9 +17,8 @@ const ROUND_PAUSE: Duration = Duration::from_secs(10);
 pub(crate) async fn keep(shards: ShardStore) {
     loop {
         sleep(ROUND_PAUSE).await;
-
-        for shard in shards.unverified(true) {
-            if let Err(error) = shards.certify(shard, true).await {
+        for shard in shards.unverified() {
+            if let Err(error) = shards.certify(shard).await {
                 tracing::warn!(%shard, %error, "the shard could not be verified");
             }
         }

@@ -68,8 +68,8 @@ pub(super) async fn is_still_held(cx: &NodeContext, shards: &ShardStore, group: 
     let Some(last) = failed_truncation(group) else { return false };
     let map = cx.meta.map();
     let point = group.end.saturating_sub(1);
-    // Only an attempt reveals hints, and times that nodes of earlier releases remember. The pauses
-    // between attempts double, beginning at the last deletion.
+    // Only an attempt reveals hints. The pauses between attempts double, beginning at the last
+    // deletion.
     let deleted = group.shards.first().and_then(|shard| last_deletion(&map, shard.id, point));
     let pause = last.since_ns.saturating_sub(deleted.unwrap_or(0)).min(RETRY_NS);
     if cx.clocks.now().abs_diff(last.since_ns) < pause
@@ -180,8 +180,7 @@ impl HeldGroupNotice {
             holder = format!("a member has reported a point or a hint at {}", date(last));
             let options = format!("{} --from {}", shell::option("--rp", &policy.name), date(last));
             advice = format!(
-                "'quorate export {}' shows what to delete if that is a mistake \
-                 (a member with 0.1.6 or earlier also needs a restart)",
+                "'quorate export {}' shows what to delete if that is a mistake",
                 shell::arguments(&[&database.name], &options)
             );
         }

@@ -80,7 +80,6 @@ impl MoveCoordinator {
             return Some((node, self.load().await));
         }
         let connection = self.cx.connection(node)?;
-
         let answer =
             connection.exchange(&ReadLoad {}, Bytes::new(), deadline, MAX_LOAD_BYTES).await;
         Some((node, postcard::from_bytes(&answer.ok()?.1).ok()?))

@@ -119,8 +119,8 @@ pub enum MapChange {
     Token(Token),
     /// The token of this name is gone. Never sent to clients.
     TokenGone(String),
-    /// Fields were dropped, and their measurement too if it has no others. Clients before
-    /// protocol 1.4 get the whole map instead, because some of them cannot decode this change.
+    /// Fields were dropped, and their measurement too if it has no others. Minimal clients get the
+    /// whole map instead, because they cannot decode this change.
     FieldsGone {
         /// Their database.
         database: DatabaseId,
@@ -145,8 +145,8 @@ pub enum MapChange {
     /// The operators' wishes, such as drains, have changed. Never sent to clients.
     Wishes(Wishes),
     /// A policy now has its own list of fields, or the properties of that list have changed, such
-    /// as whether it is complete. The fields in the list are unaffected. Clients before
-    /// protocol 1.4 get neither this variant nor the next three.
+    /// as whether it is complete. The fields in the list are unaffected. Minimal clients get
+    /// neither this variant nor the next three.
     Schema(PolicySchema),
     /// A policy's own list of fields was removed.
     SchemaGone {
@@ -353,8 +353,8 @@ impl MapChange {
         )
     }
 
-    /// Whether this changes a policy's own list of fields. Clients before protocol 1.4 cannot
-    /// decode such a change.
+    /// Whether this changes a policy's own list of fields. Minimal clients cannot decode such a
+    /// change.
     #[must_use]
     pub const fn is_of_schema(&self) -> bool {
         matches!(

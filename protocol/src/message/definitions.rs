@@ -35,8 +35,7 @@ pub struct DefinitionList {
     pub is_admin: bool,
 }
 
-/// Asks whether the payload is the password of a user. Op `0x002e`, on its own
-/// stream.
+/// Asks whether the payload is the password of a user. Op `0x002e`, on its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckPassword {
     /// The node answers only once its map has reached this index.

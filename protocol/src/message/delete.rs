@@ -100,8 +100,7 @@ pub struct ListDrops {
 /// The first list has the drops in the whole database. Each entry is `(measurement, field)`, of
 /// type `(Option<Bytes>, Option<Bytes>)`. `None` stands for all measurements or all fields.
 ///
-/// If both peers speak protocol 1.5 or later, a second list follows, with the drops that apply to
-/// one policy only. Each entry is `(policy, measurement, field)`, of type
-/// `(PolicyId, Bytes, Option<Bytes>)`. `None` stands for all fields.
+/// A second list follows, with the drops that apply to one policy only. Each entry is `(policy,
+/// measurement, field)`, of type `(PolicyId, Bytes, Option<Bytes>)`. `None` stands for all fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DropList {}

@@ -43,7 +43,7 @@ pub struct DescribeImage {
 }
 
 /// The answer to [`DescribeImage`]. The payload is the format of the file as a little-endian `u32`,
-/// or empty for format 1. A peer is offered only the formats that its minor version knows.
+/// or empty for format 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageDescribed {
     /// The description of the file. It is `None` if the shard has not had its final compaction, or

@@ -35,8 +35,8 @@ pub struct MetaWatch {
 }
 
 /// One frame of the answer to [`MetaWatch`]. The payload holds [`crate::map::MapUpdate`]s as in
-/// [`MetaState`], and continues in the next frame while `left` is not 0. Since protocol 1.3, the
-/// highest version of any deletion is encoded after these fields, if the cluster has a deletion.
+/// [`MetaState`], and continues in the next frame while `left` is not 0. The highest version of any
+/// deletion is encoded after these fields, if the cluster has a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaChanged {
     /// The index that the updates lead to.

@@ -192,7 +192,7 @@ pub struct ShardState {
     pub series: u64,
     /// The number of live sorted runs.
     pub runs: u64,
-    /// Bytes of its files on disk. Nodes before protocol 1.3 count only the blocks of its runs.
+    /// Bytes of its files on disk.
     pub bytes: u64,
     /// The bytes of the batches that have not been folded (flushed) into the shard's file yet.
     pub fresh_bytes: u64,

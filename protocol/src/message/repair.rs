@@ -3,8 +3,7 @@
 //!
 //! Invariants: `Compare` and `Pull` only read, and the requester does all the repairing. Both can
 //! be limited to a range of series hashes, which is called a slice. So the cost of a repair depends
-//! on the size of the difference, and not on the size of the shard. They were added in
-//! protocol 1.1, and are not sent to older nodes.
+//! on the size of the difference, and not on the size of the shard.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -136,12 +135,9 @@ pub struct Repair {
     pub mode: RepairMode,
 }
 
-/// A reader's request that an owner repair its copy of a shard in a time range. Op `0x003b`. Its meaning depends on the version.
+/// A reader's request that an owner repair its copy of a shard in a time range. Op `0x003b`.
 ///
-/// Clients of protocol 1.1 and 1.2 send it when a read has found rows on other owners that this
-/// owner lacks. Nodes of protocol 1.3 acknowledge that and do nothing, because they compare their
-/// copies anyway. Since protocol 1.6, it means that a read is waiting for this owner, whose repair
-/// is then exempt from rate limits.
+/// It means that a read is waiting for this owner, whose repair is then exempt from rate limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recheck {
     /// The shard.

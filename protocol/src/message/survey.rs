@@ -80,12 +80,11 @@ pub struct Member {
     pub node: NodeId,
     /// A human-readable reason if the member did not answer. The remaining fields are then empty.
     pub failure: Option<String>,
-    /// A postcard-encoded [`NodeStatus`]. Since protocol 1.1, it is followed by a list of
-    /// [`Notice`] and a list of the names of joining nodes. Since protocol 1.4, a [`MemoryUse`] may
-    /// follow.
+    /// A postcard-encoded [`NodeStatus`]. It is followed by a list of [`Notice`] and a list of the
+    /// names of joining nodes. A [`MemoryUse`] may follow.
     pub status: Bytes,
-    /// A postcard-encoded list of [`ShardState`], ascending by shard. Since protocol 1.3,
-    /// [`Comparisons`] may follow it.
+    /// A postcard-encoded list of [`ShardState`], ascending by shard. [`Comparisons`] may follow
+    /// it.
     pub shards: Bytes,
     /// A postcard-encoded list of [`Lacking`], ascending by shard and owner. Two more lists may
     /// follow, with one entry for each node that the member keeps hints for. The first has the
@@ -116,8 +115,7 @@ pub struct MemberReport {
     pub shards: Vec<ShardState>,
     /// The hints and repair marks that the member holds for other owners.
     pub lacking: Vec<Lacking>,
-    /// The node's warnings for operators. It is `None` for a member of protocol 1.0, which cannot
-    /// report them.
+    /// The node's warnings for operators. It is `None` if the report has no such list.
     pub notices: Option<Vec<Notice>>,
     /// The names of the nodes that, as far as the member knows, have begun to join the cluster and
     /// have not finished.
@@ -125,16 +123,15 @@ pub struct MemberReport {
     /// How far the node has got in comparing its shards with their other owners (anti-entropy). It
     /// is `None` if the node does not compare them.
     pub comparisons: Option<Comparisons>,
-    /// The memory of the node's process. It is `None` if the process has no limit, and before
-    /// protocol 1.4.
+    /// The memory of the node's process. It is `None` if the process has no limit.
     pub memory: Option<MemoryUse>,
     /// For each node that the member keeps hints for, the size of that queue in bytes, counted from
-    /// the oldest pending hint. Nodes up to release 0.1.5 report none.
+    /// the oldest pending hint.
     #[doc(hidden)]
     pub pending_bytes: Vec<(NodeId, u64)>,
     /// For each node that the member keeps hints for, the number of those hints that are now in
     /// quarantine (damaged, or refused for good). A queue is left out until that number has been
-    /// counted. Nodes up to release 0.1.7 report none.
+    /// counted.
     #[doc(hidden)]
     pub in_quarantine: Vec<(NodeId, u64)>,
 }

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::MetaIndex;
 
-/// Asks for the tokens of the cluster, as far as they concern the asking client. Op `0x0025`, on its own stream.
+/// Asks for the tokens of the cluster, as far as they concern the asking client. Op `0x0025`, on
+/// its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tokens {
     /// The node answers only once its map has reached this index.

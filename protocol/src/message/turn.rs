@@ -12,7 +12,7 @@ use crate::id::{BatchId, MetaIndex, PolicyId, Sequence, ShardId};
 /// Another gateway sends it to ask whether the turn has ended. Op `0x0080`, on its own stream.
 ///
 /// The payload is a postcard-encoded list of the [`Progress`](crate::definition::Progress) records
-/// that differ from those in the metadata. Since protocol 1.6, a [`Handover`] may follow.
+/// that differ from those in the metadata. A [`Handover`] may follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepTurn {
     /// The random number that identifies the gateway.

@@ -10,8 +10,7 @@ use crate::{
     usage::Footprint,
 };
 
-/// Asks for the disk usage and series counts of some shards. Op `0x0057`, on
-/// its own stream.
+/// Asks for the disk usage and series counts of some shards. Op `0x0057`, on its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measure {
     /// The metadata index of the requester's map.

@@ -54,9 +54,9 @@ pub struct HintAnswer {
 
 /// The answer to [`Write`], with separate results for the owner's copy and for each hint.
 ///
-/// Since protocol 1.3, the payload names the rows that a deletion covers
+/// Except for a minimal client, the payload names the rows that a deletion covers
 /// ([`CoveredRows`](crate::deletion::CoveredRows)). The results then refer only to the remaining
-/// values. Since protocol 1.6, the payload also names any rows that made the node refuse the write.
+/// values. It also names any rows that made the node refuse the write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
     /// The owner's copy, if one was asked for.

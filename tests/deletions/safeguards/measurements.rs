@@ -7,11 +7,10 @@ use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
 use quorate_client::{Client, Spool};
 use quorate_influxql::{Bound, Context, Engine, Limits, parse};
 use quorate_node::{disk::MemoryDisk, executor::Executor};
-use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,
-    observe::{TIME_LIMIT, create_database, export, wait_for, wait_until},
+    observe::{create_database, export, wait_until},
 };
 
 use super::writes::{batch, cut_off, start};
@@ -99,30 +98,6 @@ fn a_spool_brings_back_nothing_of_the_selected_measurements_and_all_of_the_other
         write(&admin, "b v=true 3").await;
         let stored = export(&admin, "db", None).await.unwrap();
         assert_eq!(stored, "b v=true 3\nc v=0 1\nd v=0 1\nunknown v=1 2\n");
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn beside_an_earlier_node_a_statement_finishes_or_deletes_nothing() {
-    simulated(async {
-        let (mut cluster, client, _) = start(3912, &lines(1_001, &["a"]), 0).await;
-        cluster.stop(NodeId(3)).await;
-        cluster.set_minor(NodeId(3), 3);
-        cluster.restart(NodeId(3)).await;
-        let few = async || run(&client, "DROP SERIES FROM m0000, m0001 WHERE host = 'a'").await;
-        wait_for("a deletion", TIME_LIMIT, few).await;
-        assert_eq!(records(&client).await, 2);
-        // The others remember what the node speaks while it is down.
-        cluster.stop(NodeId(3)).await;
-        let all = async || match run(&client, "DROP SERIES FROM /^m/ WHERE host = 'a'").await {
-            Err(why) if why.contains("nothing was deleted: while a node runs") => Ok(()),
-            other => Err(format!("{other:?}")),
-        };
-        wait_for("a refusal", TIME_LIMIT, all).await;
-        assert_eq!(export(&client, "db", None).await.unwrap().lines().count(), 1_000);
-        run(&client, "DROP SERIES FROM /.*/ WHERE host = 'a'").await.unwrap();
-        assert_eq!(export(&client, "db", None).await.unwrap(), "");
         cluster.finish().await;
     });
 }

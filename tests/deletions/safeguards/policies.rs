@@ -4,9 +4,8 @@
 use std::sync::Arc;
 
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
-use quorate_client::{Client, Code, Pushed, Query, Spool, WriteOptions, admin::DeleteQuery};
+use quorate_client::{Client, Pushed, Query, Spool, WriteOptions, admin::DeleteQuery};
 use quorate_node::{disk::MemoryDisk, executor::Executor};
-use quorate_protocol::hello::MINOR;
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::{real, simulated},
@@ -163,23 +162,6 @@ fn a_restored_database_knows_which_policy_has_retired_an_id() {
         Restore::prepare(&admin, dir.path(), options).await.unwrap().run().await.unwrap();
         put(&admin, "copy", "year", "m n=3i 3").await;
         assert_eq!(stored(&admin, "copy").await, [RAW, "m k=2i 2\nm n=3i 3\n"]);
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn the_drop_waits_until_all_members_know_it() {
-    simulated(async {
-        let (mut cluster, admin, _) = shared(6216, 0).await;
-        let ids = cluster.ids();
-        for (minor, code) in [(4, Some(Code::Unsupported)), (MINOR, None)] {
-            cluster.stop(ids[2]).await;
-            cluster.set_minor(ids[2], minor);
-            cluster.restart(ids[2]).await;
-            wait_healthy(&admin, &ids).await;
-            let dropped = admin.admin().drop_field_in_policy("db", "year", "m", "n").await;
-            assert_eq!(dropped.err().map(|error| error.code()), code);
-        }
         cluster.finish().await;
     });
 }

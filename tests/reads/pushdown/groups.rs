@@ -350,35 +350,6 @@ fn tables_leave_out_what_a_deletion_covers_although_an_owner_has_missed_it() {
 }
 
 #[test]
-fn owners_of_the_last_release_answer_by_series() {
-    in_world(6_314, async |world| {
-        world.fill().await;
-        let answers = expected(world, 25).await;
-        let owners = world.owners();
-        let downgrade = async |world: &mut World, node| {
-            world.cluster.stop(node).await;
-            world.cluster.set_minor(node, 4);
-            world.restart(node).await;
-        };
-        // Two new owners are a quorum.
-        downgrade(world, owners[0]).await;
-        assert_eq!(check(&world.client, AMPLE, &answers).await.series, 0);
-        // Reads that lose one of them continue by series.
-        let crash = async {
-            sleep(Duration::from_millis(60)).await;
-            world.cluster.crash(owners[1], Keep::Synced);
-        };
-        let (sent, ()) = join(check(&world.client, SMALL, &answers), crash).await;
-        assert!(sent.tables > 0 && sent.series > 0, "{sent:?}");
-        world.cluster.set_minor(owners[1], 4);
-        world.restart(owners[1]).await;
-        downgrade(world, owners[2]).await;
-        assert_eq!(check(&world.client, AMPLE, &answers).await.tables, 0);
-        assert_eq!(world.metric(super::FALLBACKS, ""), 0.0);
-    });
-}
-
-#[test]
 fn a_read_of_tables_follows_a_shard_that_moves() {
     simulated(async {
         let mut cluster = Cluster::simulated(2, 6_315).await;

@@ -62,34 +62,6 @@ fn two_thousand_subscriptions_take_no_places_of_requests() {
 }
 
 #[test]
-fn an_earlier_node_takes_fewer_subscriptions_and_the_error_says_so() {
-    simulated(async {
-        let mut cluster = Cluster::simulated(1, 831).await;
-        cluster.stop(NodeId(1)).await;
-        cluster.set_minor(NodeId(1), Follow::APART - 1);
-        cluster.restart(NodeId(1)).await;
-        let client = cluster.client().await;
-        wait_healthy(&client, &cluster.ids()).await;
-        create_database(&client, "db", 1).await;
-        time_of(&client, 0, 1).await;
-        let mut subscriptions = Vec::new();
-        for _ in 0..256 {
-            subscriptions.push(client.subscribe("db", None).await.unwrap());
-        }
-        let refused = client.subscribe("db", None).await.unwrap_err();
-        assert!(refused.advice().contains(&quorate_client::Advice::UpgradeNodes), "{refused:#}");
-        subscriptions.pop();
-        subscriptions.push(client.subscribe("db", None).await.unwrap());
-        requests_work(&client, "db").await;
-        for subscription in &mut subscriptions {
-            has_a_batch(subscription).await;
-        }
-        drop(subscriptions);
-        cluster.finish().await;
-    });
-}
-
-#[test]
 fn after_catching_up_every_acknowledged_batch_is_there() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 832).await;

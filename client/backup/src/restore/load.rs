@@ -54,7 +54,7 @@ async fn upload(
     format: u32,
     progress: &TransferProgress,
 ) -> Result<(), Error> {
-    // A node of an earlier version may have joined since the restore was prepared.
+    // Only one node was asked when the restore was prepared.
     run.client.admin().check_shard_format(format, Some(shard.owner)).await?;
     let name = fingerprint.name(shard.source, DataFileKind::Image);
     let upload = run.client.admin().upload_image(shard.id, shard.owner, fingerprint.bytes).await?;

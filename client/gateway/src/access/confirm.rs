@@ -35,7 +35,6 @@ impl AccessControl {
         }
         match look_up_again(client, &known, caller, timeout).await {
             Ok(caller) => caller.ok_or_else(|| HttpRefusal::unauthorised("authorization failed")),
-
             Err(error) => Err(HttpRefusal::temporary(format!(
                 "the cluster cannot confirm the sender's rights ({}); retry the request",
                 explain(&error, &error.advice())

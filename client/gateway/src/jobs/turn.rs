@@ -3,9 +3,8 @@
 //!
 //! A gateway acquires the turn with a metadata command. It then renews the turn in the memory of a
 //! majority of the nodes. It sends another command only if no majority answers, or if it has
-//! records to store.  Each renewal
-//! also tells the nodes how far their writes were forwarded, and the next gateway asks them for
-//! those positions.
+//! records to store. Each renewal also tells the nodes how far their writes were forwarded, and the
+//! next gateway asks them for those positions.
 //!
 //! Invariants: a gateway measures its lease from before it sent the request, and assumes a shorter
 //! duration than the nodes do. An expired lease is never resumed: the gateway draws a new id, and
@@ -296,7 +295,6 @@ impl TurnClient {
             .keep_turn_with(self.id, (progress, handovers), POLL_INTERVAL)
             .collect()
             .await;
-
         let all =
             answers.into_iter().filter(|(node, _)| voters.contains(node)).map(|(_, kept)| kept);
         LeaseAnswers { members: voters.len(), all: all.collect() }

@@ -237,9 +237,7 @@ impl Engine {
             match self.cluster()?.admin().change_metadata(change).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.retryable() => return Err(error.into()),
-                // Fall back to the plain `Define` command below. `DefineAt` is refused while the
-                // cluster has a node of an earlier release, and `Define` then has the same effect.
-                // If the refusal had another cause, `Define` fails too and reports it.
+                // The plain `Define` below is refused for the same cause, and explains it.
                 Err(_) => {}
             }
         }

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_certs::Invitation;
-use quorate_client::{Client, Code, Env, Error, admin::Dialler};
+use quorate_client::{Client, Env, Error, admin::Dialler};
 use quorate_node::{endpoint::BindError, start::StandIn};
 use quorate_protocol::map::Node;
 use quorate_status::{STATUS_TIMEOUT, Survey, cannot_reach};
@@ -103,7 +103,6 @@ async fn probe_both_directions(client: &Client, name: &str, addr: &str) -> Vec<S
             Err(Error::Unreachable { .. }) => {
                 failures.push(cannot_reach(&[name.to_owned()], &member.name, &member.addr, None));
             }
-            Err(error) if error.code() == Code::Unsupported => {}
             Err(error) => failures.push(error.to_string()),
         }
     }

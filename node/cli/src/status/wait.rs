@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use quorate_client::{Client, Env, Error, admin::MovePlan, error::Code};
+use quorate_client::{Client, Env, Error, admin::MovePlan};
 use quorate_status::{AwaitedMarks, STATUS_TIMEOUT};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -59,14 +59,10 @@ impl WaitCondition {
     }
 }
 
-/// The moves by a current map, which has the wish that another command has just made. Earlier
-/// versions move no shards.
+/// The moves by a current map, which has the wish that another command has just made.
 async fn current_moves(client: &Client, timeout: Duration) -> Result<Option<MovePlan>, Error> {
     client.current_map(timeout).await?;
-    match client.admin().moves(timeout).await {
-        Err(error) if error.code() == Code::Unsupported => Ok(None),
-        moves => moves.map(Some),
-    }
+    client.admin().moves(timeout).await.map(Some)
 }
 
 pub(super) async fn run(wait: WaitCondition, args: &StatusArgs, env: &Env) -> Result<(), Fail> {

@@ -63,10 +63,6 @@ async fn a_handover_that_fails_takes_a_bounded_moment() {
         cluster.net.cut.lock().unwrap().clear();
         tokio::time::sleep(Duration::from_secs(5)).await;
     }
-    cluster.net.old.store(true, std::sync::atomic::Ordering::Relaxed);
-    let old = cluster.leader().unwrap();
-    old.hand_over().await;
-    assert!(old.leads().is_some(), "the others do not know how");
 }
 
 /// The last entry that says so must not be on the node that leaves alone.

@@ -93,7 +93,7 @@ fn is_reported(what: &str, files: [&[u8]; 2], records: &Journal, model: &Content
         assert!(store.lacks(SHARD) && scan_with(&store, SHARD, ScanFilter::default()).is_err());
         return true;
     }
-    if !has_checksum(&store) && now(store.certify(SHARD, true)).is_err() {
+    if !has_checksum(&store) && now(store.certify(SHARD)).is_err() {
         assert_eq!(store.damaged(), [SHARD], "{what}");
     }
     let found = scan_with(&store, SHARD, ScanFilter::default());
@@ -257,16 +257,15 @@ fn a_shard_that_an_earlier_release_has_written_to_gets_its_checksum_only_when_th
     let store = open(config(), dir.path());
     journal.append(&store, SHARD, batch(SHARD, 9, &[cell(77, 1, 0, 1)]));
     fold(&store, SHARD).unwrap();
-    now(store.certify(SHARD, false)).unwrap();
-    assert!(!has_checksum(&store) && store.unverified(false).is_empty());
+    assert!(!has_checksum(&store));
     now(store.close());
     // The summary tells, without opening the shard.
     let store = open(config(), dir.path());
-    assert_eq!((store.unverified(true), store.stats().open), (vec![SHARD], 0));
-    now(store.certify(SHARD, true)).unwrap();
+    assert_eq!((store.unverified(), store.stats().open), (vec![SHARD], 0));
+    now(store.certify(SHARD)).unwrap();
     now(store.close());
     let store = open(config(), dir.path());
-    assert!(store.unverified(true).is_empty() && has_checksum(&store));
+    assert!(store.unverified().is_empty() && has_checksum(&store));
     assert_content(&scan(&store, SHARD), &journal.content(SHARD));
 }
 

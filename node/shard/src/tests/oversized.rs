@@ -69,7 +69,7 @@ fn a_block_that_was_taken_for_damaged_is_read_and_rewritten_and_its_marks_are_cl
 fn a_block_without_marks_is_read_and_a_verification_has_it_rewritten() {
     let (store, ..) = &old_store();
     assert_eq!(contacts(store, UNREAD), BURST);
-    now(store.certify(UNREAD, false)).unwrap();
+    now(store.certify(UNREAD)).unwrap();
     settle(store, UNREAD).unwrap();
     let report = store.verify(UNREAD).unwrap();
     assert_eq!((report.found, report.oversized, report.values), (0, 0, VALUES));

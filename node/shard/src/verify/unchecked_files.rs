@@ -14,28 +14,27 @@ use crate::{
 
 impl ShardStore {
     /// The shards that need `Self::certify`: those whose file has changed while the node was
-    /// stopped, and with `migrate` also those without a checksum. Shards with known damage wait for
-    /// their repair.
-    pub fn unverified(&self, migrate: bool) -> Vec<ShardId> {
+    /// stopped, and those without a checksum. Shards with known damage wait for their repair.
+    pub fn unverified(&self) -> Vec<ShardId> {
         let is_unverified = |slot: &&Arc<ShardStateSlot>| {
             let stored = slot.stored();
-            let is_old = migrate && stored.runs > 0 && !stored.has_checksum;
+            let is_old = stored.runs > 0 && !stored.has_checksum;
             (is_old || slot.is_suspect()) && slot.poisoned().is_none() && !slot.has_damaged_blocks()
         };
         self.inner.slots_snapshot().iter().filter(is_unverified).map(|slot| slot.id).collect()
     }
 
-    /// Verifies a shard. With `migrate`, an intact shard gets a checksum if it has none.
+    /// Verifies a shard. An intact shard gets a checksum if it has none.
     ///
     /// # Errors
     /// The shard cannot be read or written.
     #[boxed]
-    pub async fn certify(&self, shard: ShardId, migrate: bool) -> Result<(), ShardError> {
+    pub async fn certify(&self, shard: ShardId) -> Result<(), ShardError> {
         let store = self.clone();
-        self.run_verification(move || store.certify_now(shard, migrate)).await?
+        self.run_verification(move || store.certify_now(shard)).await?
     }
 
-    fn certify_now(&self, shard: ShardId, migrate: bool) -> Result<(), ShardError> {
+    fn certify_now(&self, shard: ShardId) -> Result<(), ShardError> {
         let inner = &*self.inner;
         let slot = inner.slot(shard).ok_or(ShardError::Gone(shard))?;
         let mut verification = self.verify_begin(shard);
@@ -48,7 +47,7 @@ impl ShardStore {
             }
         };
         slot.set_suspect(false);
-        if !migrate || !report.is_good() || slot.stored().has_checksum {
+        if !report.is_good() || slot.stored().has_checksum {
             return Ok(());
         }
         let _writer = slot.lock_writes()?;

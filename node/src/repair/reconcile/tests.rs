@@ -48,7 +48,7 @@ impl Service for Forgetful {
                     let nothing = Pulled { entries: 0, complete: true };
                     reply.send(&nothing, Bytes::new()).await;
                 }
-                Pull::OP => services.pull(request.message().unwrap(), false, 6, reply).await,
+                Pull::OP => services.pull(request.message().unwrap(), false, reply).await,
                 _ => services.compare(request.message().unwrap(), reply).await,
             }
         })
@@ -94,7 +94,7 @@ async fn what_was_fetched_is_compared_again() {
         repairs,
         connection,
         shard: OWN,
-        span: Spanned::UNKNOWN,
+        span: quorate_protocol::message::Spanned::UNKNOWN,
         progress: &progress,
         page_bytes: 4 << 20,
         pacing: RepairPacing::Exempt,

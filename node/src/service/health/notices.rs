@@ -50,7 +50,6 @@ impl NodeServices {
         all.extend(self.restore_notice());
         all.extend(self.schemas.inventory_notice());
         all.extend(self.job_notices());
-
         all.extend(self.reports.notices());
 
         all.extend(self.membership.duplicate_notice());

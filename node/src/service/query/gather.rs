@@ -37,7 +37,6 @@ const UNLEASED_BYTES: usize = 16 << 10;
 /// A request that has been checked.
 struct CheckedRequest {
     meta_index: MetaIndex,
-
     measurement: Option<Bytes>,
     times: Range<i64>,
     mode: GatherMode,

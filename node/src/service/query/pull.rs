@@ -93,8 +93,8 @@ impl NodeServices {
         reply.send(&last, payload).await;
     }
 
-    /// Checks that this node holds the shard, and starts the scan. `takes_bundles` says whether the
-    /// requesting node accepts *bundles*: some fields of a sparse series, with only their rows.
+    /// Checks that this node holds the shard, and starts the scan. It yields *bundles*: some fields
+    /// of a sparse series, with only their rows.
     async fn begin_pull(&self, request: Pull) -> Result<RepairScan, Failure> {
         let Pull { shard, meta_index, from, to, slice, after, .. } = request;
         self.cx.held(shard, meta_index).await?;

@@ -87,7 +87,7 @@ impl NodeServices {
 
         let wanted = (measurement.as_deref(), from, to);
         let checked = if peer.is_minimal() {
-            self.readable_without_epoch(shard, meta_index, wanted).await
+            self.readable_for_minimal_client(shard, meta_index, wanted, epoch).await
         } else {
             self.readable_in(shard, meta_index, wanted, epoch).await
         };

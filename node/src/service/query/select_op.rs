@@ -85,7 +85,6 @@ impl NodeServices {
         request: Select,
         epoch: Option<Epoch>,
         cut: Option<u32>,
-
         reply: ReplySink,
     ) {
         let Select { shard, meta_index, mut selection, digest, after, limit } = request;

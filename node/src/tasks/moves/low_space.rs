@@ -5,8 +5,7 @@
 //! data moves only by a rebalance.
 //!
 //! Invariants: a node with enough free space sends nothing. A node is recorded as nearly full only
-//! if that changes a placement, because a cluster cannot be downgraded to an earlier release
-//! afterwards. No group is ended whose owners are already the best ones.
+//! if that changes a placement. No group is ended whose owners are already the best ones.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -187,7 +187,8 @@ impl ConnectError {
             }
             Self::Protocol { .. } => "upgrade the older side",
             Self::Version { .. } => {
-                "upgrade the older side; a cluster of 0.1.8 or earlier must stop all its nodes for that"
+                "upgrade the older side; a cluster of 0.1.8 or earlier must stop all its nodes \
+                 for that"
             }
             Self::WrongNode { .. } => "is its address in the metadata out of date?",
             Self::Refused { .. } => "retry later",

@@ -125,7 +125,6 @@ impl StreamingCalls {
             table: Mutex::default(),
             queued: Notify::new(),
             request_slots: Arc::new(Semaphore::new(counted)),
-
             tasks: tasks.clone(),
         })
     }

@@ -126,12 +126,6 @@ pub(super) const METRICS: &[MetricDescription] = &[
         "Series whose answers a query compared, by whether the replicas agreed or differed.",
     ),
     (
-        "quorate_client_query_fallbacks_total",
-        Counter,
-        "Reads of a shard that the client evaluated itself, because the replicas run an older \
-         version.",
-    ),
-    (
         "quorate_client_query_owners_given_up_total",
         Counter,
         "Replicas that failed during a query and were replaced by others, by error code.",

@@ -142,3 +142,50 @@ fn the_last_round_of_emptying_leaves_what_the_first_did() {
         assert_eq!(weight, *first.get_or_insert(weight));
     }
 }
+
+/// An old log has `Delete`, whose records list every id that they have retired.
+#[test]
+fn the_records_of_an_old_log_shrink_at_the_next_deletion() {
+    let mut cluster = Cluster::new();
+    let register = || {
+        let fields = (0..20).map(|n| field("m", &format!("f{n}"), FieldType::Float)).collect();
+        Change::RegisterFields { database: DB, fields }
+    };
+    for nonce in 1..=3 {
+        cluster.apply(register());
+        assert_eq!(cluster.apply(delete(nonce, names("m", None), true)), Outcome::Done);
+    }
+    assert_eq!(newest(&cluster).retired.len(), 60);
+
+    cluster.apply(register());
+    let request =
+        DeletionRequest { nonce: 4, database: DB, predicate: names("m", None), drops: true };
+    assert_eq!(cluster.apply(Change::DeleteShared { request, version: Version(4) }), Outcome::Done);
+    assert_eq!(nonces(&cluster), [4]);
+    assert_eq!(
+        (newest(&cluster).retired.len(), newest(&cluster).retired_bound().is_some()),
+        (2, true)
+    );
+}
+
+/// The cluster has refused further records of `Delete`, and takes them by the later rules.
+#[test]
+fn records_that_have_filled_an_old_cluster_leave_room_for_more() {
+    let mut cluster = Cluster::new();
+    let request = |hour: i64| {
+        let tags = Condition::tag("host", vec![1; 64 << 10]);
+        let predicate = Predicate { tags, from: hour, to: hour + 1, ..names("m", None) };
+        DeletionRequest { nonce: hour.unsigned_abs().into(), database: DB, predicate, drops: false }
+    };
+    let version = Version(1);
+    let is_refused = |hour: &i64| {
+        cluster.apply(Change::Delete { request: request(*hour), version }) != Outcome::Done
+    };
+    let hour = (1..1_000).find(is_refused).unwrap();
+    let old = Change::Delete { request: request(hour), version };
+    assert_eq!(cluster.refused(old), Code::LimitExceeded);
+    assert_eq!(
+        cluster.apply(Change::DeleteShared { request: request(hour), version }),
+        Outcome::Done
+    );
+}

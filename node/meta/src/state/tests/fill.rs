@@ -15,7 +15,7 @@ use super::*;
 const DB: DatabaseId = DatabaseId(1);
 
 fn kinds(cluster: &Cluster) -> Vec<&'static str> {
-    NearlyFull::of(&cluster.map, |_| true).0.iter().map(|&(kind, ..)| kind).collect()
+    NearlyFull::of(&cluster.map).0.iter().map(|&(kind, ..)| kind).collect()
 }
 
 fn name(n: u32) -> String {
