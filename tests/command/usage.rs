@@ -67,6 +67,9 @@ fn series_count_once_across_shards_and_copies_also_with_nodes_down() {
         assert_eq!(counts(&usage), expected);
         assert!(usage.unmeasured.is_empty() && usage.uncounted_nodes.is_empty(), "{usage:?}");
 
+        // This member owns none of the shards, and stays up.
+        cluster.join().await;
+        cluster.wait_up(&client, &cluster.ids()).await;
         let [down, others @ ..] = [1, 2, 3].map(NodeId);
         cluster.stop(down).await;
         let usage = client.admin().database_usage("m").await.unwrap();

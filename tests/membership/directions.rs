@@ -195,7 +195,9 @@ fn a_firewall_that_lets_only_nodes_in_is_named_by_the_status() {
         assert!(status.survey.complete(), "the nodes reach each other");
         let said = status.complaints().join("\n");
         assert!(
-            said.contains("client and the gateway of n1 cannot reach n2 at 10.0.0.2:"),
+            said.contains(
+                "client, the gateway of n1 and the gateway of n3 cannot reach n2 at 10.0.0.2:"
+            ),
             "{said}"
         );
         assert!(said.contains("the gateway of n1 cannot reach n3"), "{said}");

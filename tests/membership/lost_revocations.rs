@@ -220,7 +220,8 @@ fn after_two_separate_recoveries_certificates_are_revoked_and_the_rest_is_a_noti
         assert!(is_refused(&mut cluster, &former).await);
         assert_eq!(access(&client).await, before);
         let told = notices(&client, NOTICE).await;
-        assert!(told.contains("and 6 more"), "{told}");
+        // Nothing says that the user `later` is newer than the other recovery, so it is named too.
+        assert!(told.contains("and 7 more"), "{told}");
         dismiss(&cluster, &client, &LOST[..1]).await;
         cluster.bury(LOST[1]).await;
         cluster.finish().await;

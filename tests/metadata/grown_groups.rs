@@ -4,12 +4,17 @@ use std::time::Duration;
 
 use quorate_certs::validity::Moment;
 use quorate_client::{Client, admin::PolicyOptions};
-use quorate_protocol::{change::Change, growth::History, id::NodeId, map::Policy};
+use quorate_protocol::{
+    change::{Change, PolicySpec},
+    growth::History,
+    id::NodeId,
+    map::Policy,
+};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     limit::simulated,
     load::EPOCH,
-    observe::{TIME_LIMIT, create_database, export, wait_healthy, wait_until},
+    observe::{TIME_LIMIT, export, wait_healthy, wait_until},
     ql::{put, ql},
 };
 use tokio::time::sleep;
@@ -242,7 +247,13 @@ fn the_groups_of_an_old_policy_grow_only_once_that_is_asked_for() {
         let mut cluster = Cluster::simulated(3, 8_905).await;
         let client = cluster.client().await;
         // An old log gives a policy groups of a week, and no record of growth.
-        create_database(&client, "metrics", 3).await;
+        let name = "autogen".to_owned();
+        let group_duration = (7 * DAY * NS).unsigned_abs();
+        let old = PolicySpec { name, duration: 0, group_duration, replication: 3 };
+        client
+            .change(Change::CreateDatabase { name: "metrics".to_owned(), policy: old })
+            .await
+            .unwrap();
         ql(&client, "CREATE DATABASE metrics").await;
         write_on(&client, &[-49, -42]).await;
         assert_eq!(days(&client), [(-49, -42), (-42, -35)]);

@@ -331,8 +331,8 @@ fn a_list_goes_on_beside_nodes_that_hang_die_or_restart() {
             let hosts: Vec<String> = (0..150).map(|host| format!("{host:0>900}{week}")).collect();
             world.write(week, &hosts).await;
         }
-        // This client takes many pages. It leaves a dead node for other owners, and goes on shard
-        // by shard if it needs one that restarts.
+        // This client takes many pages. It leaves a dead node for other owners, and goes on beside
+        // one that has restarted.
         let small = world.client.with_read_bytes(0);
         for level in [Level::Quorum, Level::All] {
             world.cluster.wait_healthy(&world.client, &world.cluster.ids()).await;
@@ -348,8 +348,8 @@ fn a_list_goes_on_beside_nodes_that_hang_die_or_restart() {
             }
             found.extend(names.try_collect::<Vec<_>>().await.unwrap());
             assert!(found == world.expected(&hosts(), |_| true), "{} names", found.len());
-            assert!(metrics.count("quorate_client_query_owners_given_up_total") > failures);
             if level == Level::Quorum {
+                assert!(metrics.count("quorate_client_query_owners_given_up_total") > failures);
                 world.cluster.restart(NodeId(2)).await;
             }
         }

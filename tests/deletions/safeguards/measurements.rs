@@ -35,10 +35,6 @@ fn lines(measurements: usize, hosts: &[&str]) -> String {
         .collect()
 }
 
-async fn records(client: &Client) -> usize {
-    client.admin().deletions("db").await.unwrap().len()
-}
-
 #[test]
 fn a_statement_is_one_record_however_many_measurements_it_selects() {
     simulated(async {
