@@ -296,9 +296,11 @@ async fn a_refused_command_of_a_later_version_never_enters_the_log() {
         databases: vec![(database.to_owned(), Access::WRITE)],
     };
     let minor = create("db").minor();
-    leader.note_minor(NodeId(1), minor).await;
-    let before = cluster.propose(database("db")).await.index;
-    leader.note_minor(NodeId(1), quorate_protocol::growth::MINOR).await;
+    // With a duration for its groups, a database needs no command of a later version.
+    let group_duration = 86_400_000_000_000;
+    let policy = PolicySpec { name: String::new(), duration: 0, group_duration, replication: 0 };
+    let before =
+        cluster.propose(Change::CreateDatabase { name: "db".to_owned(), policy }).await.index;
     let revoke = Change::RevokeToken { name: "tel".to_owned() };
     let grow = Change::LetGroupsGrow { policy: quorate_protocol::id::PolicyId(9) };
     for change in [create("none"), revoke, database("home/assistant"), grow] {

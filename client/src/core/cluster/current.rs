@@ -7,7 +7,6 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::StreamExt;
 use quorate_protocol::{
     code::Code,
     id::MetaIndex,

@@ -173,7 +173,9 @@ fn the_records_of_an_old_log_shrink_at_the_next_deletion() {
 fn records_that_have_filled_an_old_cluster_leave_room_for_more() {
     let mut cluster = Cluster::new();
     let request = |hour: i64| {
-        let tags = Condition::tag("host", vec![1; 64 << 10]);
+        let tags = Condition::Any(
+            (0..8).map(|n| Condition::tag_matches("host", format!("^t{n}"))).collect(),
+        );
         let predicate = Predicate { tags, from: hour, to: hour + 1, ..names("m", None) };
         DeletionRequest { nonce: hour.unsigned_abs().into(), database: DB, predicate, drops: false }
     };
