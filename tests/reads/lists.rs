@@ -317,7 +317,7 @@ fn each_shard_of_a_union_is_admitted_although_its_names_are_remembered() {
 
 #[test]
 #[ignore = "slow"]
-fn a_list_goes_on_beside_nodes_that_hang_die_or_are_old() {
+fn a_list_goes_on_beside_nodes_that_hang_die_or_restart() {
     simulated(async {
         let metrics = Gauges::install();
         let mut world = World::start(3, 4, 3).await;
@@ -331,8 +331,8 @@ fn a_list_goes_on_beside_nodes_that_hang_die_or_are_old() {
             let hosts: Vec<String> = (0..150).map(|host| format!("{host:0>900}{week}")).collect();
             world.write(week, &hosts).await;
         }
-        // This client takes many pages. It leaves a dead node for other owners, and goes on shard
-        // by shard beside an old one.
+        // This client takes many pages. It leaves a dead node for other owners, and goes on beside
+        // one that has restarted.
         let small = world.client.with_read_bytes(0);
         for level in [Level::Quorum, Level::All] {
             world.cluster.wait_healthy(&world.client, &world.cluster.ids()).await;
@@ -343,21 +343,18 @@ fn a_list_goes_on_beside_nodes_that_hang_die_or_are_old() {
                 world.cluster.crash(NodeId(2), Keep::Synced);
             } else {
                 world.cluster.stop(first).await;
-                world.cluster.set_minor(first, ListUnion::MINOR - 1);
                 world.cluster.restart(first).await;
                 world.cluster.wait_up(&world.client, &world.cluster.ids()).await;
             }
             found.extend(names.try_collect::<Vec<_>>().await.unwrap());
             assert!(found == world.expected(&hosts(), |_| true), "{} names", found.len());
-            assert!(metrics.count("quorate_client_query_owners_given_up_total") > failures);
             if level == Level::Quorum {
+                assert!(metrics.count("quorate_client_query_owners_given_up_total") > failures);
                 world.cluster.restart(NodeId(2)).await;
             }
         }
 
-        let hits = metrics.count(HITS);
         world.check_hosts(Query { level: Level::All, ..query.clone() }).await;
-        assert_eq!(metrics.count(HITS), hits);
 
         // What one node remembers is no quorum.
         world.cluster.stop(first).await;

@@ -126,8 +126,8 @@ impl Restore {
     ///
     /// # Errors
     /// There is no such snapshot, a file of it is missing or damaged, or a name is taken. Or the
-    /// snapshot has files of shards that a member of the cluster is too old to read, or the
-    /// cluster would let somebody use the data who could not at the backup.
+    /// snapshot has files of shards that the cluster is too old to read, or the cluster would let
+    /// somebody use the data who could not at the backup.
     #[boxed]
     pub async fn prepare(
         client: &Client,

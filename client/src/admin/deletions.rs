@@ -114,9 +114,8 @@ impl Admin<'_> {
     /// times again. The nodes free the space in the background.
     /// [`Client::preview_delete`](crate::Client::preview_delete) is the dry run.
     ///
-    /// To delete from several measurements at once, test [`MEASUREMENT_KEY`] in the condition. All
-    /// members must speak protocol 1.4 or later for that, and the dry run does not support this
-    /// key.
+    /// To delete from several measurements at once, test [`MEASUREMENT_KEY`] in the condition. The
+    /// dry run does not support this key.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -129,9 +128,8 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] if the query tests a field or has no times. [`Code::DatabaseNotFound`],
-    /// [`Code::PolicyNotFound`], [`Code::Unauthorised`]; [`Code::Unsupported`] while a member runs
-    /// an earlier version. After a [retryable](Error::retryable) error the deletion may or may not
-    /// take effect, so repeat the call.
+    /// [`Code::PolicyNotFound`], [`Code::Unauthorised`]. After a [retryable](Error::retryable)
+    /// error the deletion may or may not take effect, so repeat the call.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the deletion may still take effect. Reads may then show its values
@@ -165,9 +163,8 @@ impl Admin<'_> {
     /// all policies.
     ///
     /// # Errors
-    /// As [`Self::delete`]. [`Code::Unsupported`] while a member runs a version before protocol
-    /// 1.5, and [`Code::Invalid`] while the policies of the database still share their fields after
-    /// an upgrade.
+    /// As [`Self::delete`]. [`Code::Invalid`] while the policies of the database still share their
+    /// fields after an upgrade.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the deletion may still take effect. Reads may then show its values
@@ -204,8 +201,7 @@ impl Admin<'_> {
     /// none.
     ///
     /// # Errors
-    /// As [`Self::delete`]. [`Code::Unsupported`] while a member runs a version before protocol
-    /// 1.4, and [`Code::TooLarge`] if the names take about 1 MiB or more.
+    /// As [`Self::delete`]. [`Code::TooLarge`] if the names take about 1 MiB or more.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the deletion may still take effect. Reads may then show its values
@@ -225,9 +221,8 @@ impl Admin<'_> {
     /// it.
     ///
     /// # Errors
-    /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`], [`Code::Unsupported`]; the code of the
-    /// last failure if no node has answered within
-    /// [`meta_timeout`](crate::config::ClientConfig::meta_timeout).
+    /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; the code of the last failure if no node
+    /// has answered within [`meta_timeout`](crate::config::ClientConfig::meta_timeout).
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
@@ -236,8 +231,7 @@ impl Admin<'_> {
         let database = lookup::database(&*self.fresh_map().await?, database)?.id;
         let deadline = Instant::now() + self.core.config.meta_timeout;
         let request = |meta_index, _| ListDeletions { database, meta_index };
-        let (connection, (_, list)) =
-            self.core.ask_until(Delete::MINOR, request, Bytes::new(), deadline).await?;
+        let (connection, (_, list)) = self.core.ask_until(request, Bytes::new(), deadline).await?;
         self.decode(connection.node(), &list)
     }
 
@@ -256,16 +250,13 @@ impl Admin<'_> {
         known: Option<Arc<Deletions>>,
     ) -> Result<Arc<Deletions>, Error> {
         let database = of.id;
-        let minor = ListNewDeletions::MINOR;
-        let is_spoken =
-            self.core.pool.up().iter().all(|connection| connection.welcome().minor >= minor);
-        if let Some(known) = known.clone().filter(|_| is_spoken) {
+        if let Some(known) = known.clone() {
             self.fresh_map().await?;
             let after = known.newest();
             let deadline = Instant::now() + self.core.config.meta_timeout;
             let request = |meta_index, _| ListNewDeletions { database, meta_index, after };
             let (connection, (answer, list)) =
-                self.core.ask_until(minor, request, Bytes::new(), deadline).await?;
+                self.core.ask_until(request, Bytes::new(), deadline).await?;
             let set = extended(known, self.decode(connection.node(), &list)?)?;
             let forgotten = (set.len() as u64).checked_sub(answer.kept);
             if forgotten.is_some_and(|count| count <= answer.kept / FORGOTTEN_SHARE) {
@@ -294,8 +285,7 @@ impl Admin<'_> {
         let payload = payload.map_err(|why| Error::refused(Code::Internal, why.to_string()))?;
         let deadline = Instant::now() + self.core.config.meta_timeout;
         let request = |meta_index, deadline_ms| Delete { meta_index, deadline_ms };
-        let answer =
-            self.core.ask_one_at_a_time(wanted.minor(), request, payload.into(), deadline).await;
+        let answer = self.core.ask_one_at_a_time(request, payload.into(), deadline).await;
         let (connection, (deleted, _)) = answer.map_err(explain_deletion_error)?;
         let timeout = deadline.saturating_duration_since(Instant::now());
         self.core.versions.move_past(deleted.version, &connection, timeout).await;
@@ -318,14 +308,12 @@ fn extended(mut set: Arc<Deletions>, new: Vec<Deletion>) -> Result<Arc<Deletions
 
 /// Adds to the error of a failed deletion what it means for the deletion.
 fn explain_deletion_error(error: Error) -> Error {
-    let (outcome, advice) = match error.code() {
-        Code::Unsupported => {
-            ("all nodes must be upgraded before this deletion can run", Advice::UpgradeNodes)
-        }
-        _ if error.retryable() => ("the deletion may not have taken effect", Advice::TryAgain),
-        _ => return error,
-    };
+    if !error.retryable() {
+        return error;
+    }
+
     let (code, detail) = error.into_reason();
-    let detail = edit_facts(&detail, |facts| format!("{facts}; {outcome}"));
-    Error::refused(code, Advice::attach(&detail, [advice]))
+    let detail =
+        edit_facts(&detail, |facts| format!("{facts}; the deletion may not have taken effect"));
+    Error::refused(code, Advice::attach(&detail, [Advice::TryAgain]))
 }

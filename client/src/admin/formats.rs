@@ -8,11 +8,9 @@ use std::time::Duration;
 
 use quorate_protocol::{
     boxed,
-    code::Code,
     id::{NodeId, ShardId},
     message::{CheckFormat, Conversion, ConvertShard},
 };
-use tokio::time::Instant;
 
 use super::Admin;
 use crate::error::Error;
@@ -22,8 +20,7 @@ impl Admin<'_> {
     /// [image](super::ImageDownload::format). It asks `node`, or else any member.
     ///
     /// # Errors
-    /// [`Code::Unsupported`] if a member must be upgraded first, and [`Code::NotReady`] if the
-    /// version of some member is not known.
+    /// [`Code::Unsupported`] if the node must be upgraded first.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
@@ -32,14 +29,8 @@ impl Admin<'_> {
         let request = CheckFormat { format };
         let timeout = self.core.config.meta_timeout;
         match node {
-            // Every version accepts format 1, and the earliest versions do not support this
-            // request.
-            _ if format <= 1 => Ok(()),
-            Some(node) => {
-                self.check_knows_formats(node).await?;
-                self.request(node, &request, timeout).await.map(drop)
-            }
-            None => self.core.ask_any(CheckFormat::MINOR, |_| request, timeout).await.map(drop),
+            Some(node) => self.request(node, &request, timeout).await.map(drop),
+            None => self.core.ask_any(|_| request, timeout).await.map(drop),
         }
     }
 
@@ -48,7 +39,7 @@ impl Admin<'_> {
     /// one. A large shard takes many minutes.
     ///
     /// # Errors
-    /// As [`Self::shard_digest`] and [`Self::check_shard_format`].
+    /// As [`Self::shard_digest`].
     ///
     /// # Cancel safety
     /// If the call is cancelled, the node may have done all, some or none of the work. It is safe
@@ -60,19 +51,7 @@ impl Admin<'_> {
         node: NodeId,
         timeout: Duration,
     ) -> Result<Conversion, Error> {
-        self.check_knows_formats(node).await?;
         let request = ConvertShard { shard, meta_index: self.core.topology.map().index };
         self.exchange(node, &request, timeout).await.map(|(converted, _)| converted.outcome)
-    }
-
-    async fn check_knows_formats(self, node: NodeId) -> Result<(), Error> {
-        let deadline = Instant::now() + self.core.config.connect_timeout;
-        let connection = self.core.dialled_connection(node, deadline).await?;
-        if connection.welcome().minor < CheckFormat::MINOR {
-            let node = self.core.name_of(node);
-            let detail = format!("node {node} knows only format 1 of shards, and needs an upgrade");
-            return Err(Error::refused(Code::Unsupported, detail));
-        }
-        Ok(())
     }
 }

@@ -40,8 +40,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] with the reason if the wish can never be fulfilled, because the other
-    /// nodes are too few or too full. [`Code::Unsupported`] while a member runs an earlier
-    /// version. After a [retryable](Error::retryable) error, repeat the call.
+    /// nodes are too few or too full. After a [retryable](Error::retryable) error, repeat the call.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.
@@ -65,8 +64,7 @@ impl Admin<'_> {
     /// Lists the moves that are under way or still to come, and what they wait for.
     ///
     /// # Errors
-    /// [`Code::Unsupported`] if all nodes run an earlier version, and the code of the last
-    /// failure if no node has answered within `timeout`.
+    /// The code of the last failure if no node has answered within `timeout`.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
@@ -74,7 +72,7 @@ impl Admin<'_> {
     pub async fn moves(self, timeout: Duration) -> Result<MovePlan, Error> {
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let request = |meta_index| ListMoves { meta_index, deadline_ms };
-        let (_, plan) = self.core.ask_any(MakeWish::MINOR, request, timeout).await?;
+        let (_, plan) = self.core.ask_any(request, timeout).await?;
         postcard::from_bytes(&plan).map_err(|why| {
             Error::refused(Code::Malformed, format!("cannot decode the list of shard moves: {why}"))
         })
@@ -85,7 +83,7 @@ impl Admin<'_> {
         self.core.reached(deadline).await?;
         let request = |meta_index, deadline_ms| MakeWish { meta_index, deadline_ms, wish, dry_run };
         let (connection, (made, plan)) =
-            self.core.ask_one_at_a_time(MakeWish::MINOR, request, Bytes::new(), deadline).await?;
+            self.core.ask_one_at_a_time(request, Bytes::new(), deadline).await?;
         // The wish has taken effect even if the new map does not arrive in time.
         self.core.topology.reach(made.index, deadline).await;
         self.decode(connection.node(), &plan)

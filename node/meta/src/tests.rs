@@ -35,8 +35,6 @@ struct Net {
     snapshots: std::sync::atomic::AtomicU64,
     /// Extra delay in milliseconds for messages of more than 200 bytes.
     slow_ms: std::sync::atomic::AtomicU64,
-    /// Whether nodes are too old to be asked to lead.
-    old: AtomicBool,
 }
 
 /// One node's transport.
@@ -78,10 +76,6 @@ impl RaftTransport for Wire {
 
     fn is_connected(&self, id: NodeId) -> bool {
         self.target(&Peer { id, addr: String::new() }).is_ok()
-    }
-
-    fn hands_over(&self, _: NodeId) -> bool {
-        !self.net.old.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     fn stand(&self, peer: Peer, term: u64, _: Duration) -> TransportFuture<'_> {
@@ -302,9 +296,11 @@ async fn a_refused_command_of_a_later_version_never_enters_the_log() {
         databases: vec![(database.to_owned(), Access::WRITE)],
     };
     let minor = create("db").minor();
-    leader.note_minor(NodeId(1), minor).await;
-    let before = cluster.propose(database("db")).await.index;
-    leader.note_minor(NodeId(1), quorate_protocol::growth::MINOR).await;
+    // With a duration for its groups, a database needs no command of a later version.
+    let group_duration = 86_400_000_000_000;
+    let policy = PolicySpec { name: String::new(), duration: 0, group_duration, replication: 0 };
+    let before =
+        cluster.propose(Change::CreateDatabase { name: "db".to_owned(), policy }).await.index;
     let revoke = Change::RevokeToken { name: "tel".to_owned() };
     let grow = Change::LetGroupsGrow { policy: quorate_protocol::id::PolicyId(9) };
     for change in [create("none"), revoke, database("home/assistant"), grow] {

@@ -71,7 +71,7 @@ const MAX_DUE_PER_ROUND: usize = 32;
 /// be on their way.
 const IN_FLIGHT_NS: u64 = 60_000_000_000;
 
-type ArrivalsAnswer = (ArrivalList, ShardArrivals, Option<HintReport>);
+type ArrivalsAnswer = (ArrivalList, ShardArrivals, HintReport);
 /// The kind of a comparison: its cause, whether it covers the whole shard, and its speed.
 type ComparisonKind = (ComparisonCause, bool, RepairPacing);
 
@@ -145,13 +145,6 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
     }
 }
 
-/// The connection to a member that can be compared with. A member before protocol 1.3 keeps no log
-/// of arrivals.
-pub(super) fn comparable(cx: &NodeContext, node: NodeId) -> Option<Arc<Connection>> {
-    let connection = cx.pool.peer(node)?.connection()?;
-    (connection.welcome().minor >= Arrivals::MINOR).then_some(connection)
-}
-
 /// The start id of the peer's process, which changes when the peer restarts.
 fn process(connection: &Connection) -> u128 {
     connection.introduction().map_or(0, |introduction| introduction.start)
@@ -186,7 +179,7 @@ impl ComparisonScheduler {
             .pool
             .peers()
             .iter()
-            .filter_map(|peer| comparable(&anti_entropy.cx, peer.node()))
+            .filter_map(|peer| anti_entropy.cx.connection(peer.node()))
         {
             let node = connection.node();
             let id = connection.stable_id();
@@ -268,9 +261,8 @@ impl ComparisonScheduler {
             backlog.retain(|shard| listed.contains(&shard) || is_shared(&snapshot, shard, pair));
         }
 
-        let (held, awaited) = report.map(|report| (report.held, report.awaited)).unzip();
-        anti_entropy.repairs.hint_limit.heard(connection, head.hints, held);
-        backlog.awaited = awaited.unwrap_or_default();
+        anti_entropy.repairs.hint_limit.heard(connection, head.hints, report.held);
+        backlog.awaited = report.awaited;
         anti_entropy.ledger.keep_unmatched(&mut list);
         backlog.connection = connection.stable_id();
         backlog.has_hints = head.hints > 0;
@@ -344,7 +336,7 @@ impl ComparisonScheduler {
         });
 
         let jobs = backlogs.iter().filter_map(|(node, backlog)| {
-            let connection = comparable(&anti_entropy.cx, *node)?;
+            let connection = anti_entropy.cx.connection(*node)?;
             let may = |shard, cause, is_whole| {
                 let is_lacking = |owner| snapshot.map.is_lacking(shard, owner);
                 let has_slot =
@@ -425,7 +417,7 @@ impl ComparisonScheduler {
             }
         };
 
-        let connection = comparable(&self.anti_entropy.cx, owner);
+        let connection = self.anti_entropy.cx.connection(owner);
         // Ask the co-owner to pull from this node. That is unnecessary for recent arrivals if it is
         // connected, because its own rounds find them.
         if job.is_whole || connection.is_none() {
@@ -500,9 +492,8 @@ async fn arrivals(
     let (head, list) =
         connection.exchange(&request, Bytes::from(payload), deadline, MAX_ANSWER_BYTES).await?;
     let unreadable = |error| malformed(&anti_entropy.cx, &error);
-    let (list, rest) = postcard::take_from_bytes(&list).map_err(unreadable)?;
-    let report = (!rest.is_empty()).then(|| postcard::from_bytes(rest));
-    Ok((head, list, report.transpose().map_err(unreadable)?))
+    let (list, report) = postcard::from_bytes(&list).map_err(unreadable)?;
+    Ok((head, list, report))
 }
 
 fn malformed(cx: &NodeContext, error: &postcard::Error) -> RequestError {

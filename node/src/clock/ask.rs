@@ -9,14 +9,13 @@ use bytes::Bytes;
 use quorate_protocol::{
     frame::Message,
     id::NodeId,
-    map::Node,
-    message::{ReadClock, ReadTimes, Request, TimesRead},
+    message::{ReadTimes, Request, TimesRead},
 };
 use quorate_transport::{connection::Connection, pool::Pool};
 use serde::{Deserialize, Serialize};
 use tokio::{task::JoinSet, time::Instant};
 
-use super::{ClockReading, ClusterClock, PeerClock};
+use super::{ClockReading, ClusterClock};
 use crate::meta::Meta;
 
 /// A [`ReadTimes`] on a connection of protocol 1.10 or later. It has the same op and bytes.
@@ -69,9 +68,7 @@ impl ClusterClock {
             if !visited.insert(node) {
                 continue;
             }
-            if connection.welcome().minor < ReadClock::MINOR {
-                self.record(node, PeerClock::Unsupported);
-            } else if self.is_due(node, id, every) {
+            if self.is_due(node, id, every) {
                 let clocks = Arc::clone(self);
                 asked.spawn(async move { clocks.read(&connection, timeout).await });
             }
@@ -86,11 +83,7 @@ impl ClusterClock {
         // The members are unknown before the first map.
         if map.index.0 > 0 {
             let others = map.nodes.iter().filter(|node| node.is_member() && node.id != own);
-            // A member of minor version 0 cannot report its clock, so it does not count even while
-            // it is down.
-            let reports =
-                |node: &&Node| meta.minor_of(node.id).is_none_or(|minor| minor >= ReadClock::MINOR);
-            let others: Vec<_> = others.filter(reports).map(|node| node.id).collect();
+            let others: Vec<_> = others.map(|node| node.id).collect();
             self.judge_by(&others);
             // A map from before this node joined may lack other members too.
             if map.node(own).is_some() {
@@ -105,28 +98,21 @@ impl ClusterClock {
         let deadline = Instant::now() + timeout;
 
         // Without an answer, the last reading stays in use.
-        let (wall_ns, trusted_ns, grace_ns) = if connection.welcome().minor >= ReadTimes::MINOR {
-            let answer = read_times(connection, deadline).await;
-            let Some(TimesAndGrace { times, grace_ns }) = answer else { return };
-            self.floor.record_member_floor(connection.node(), &times);
-            (times.clock.wall_ns, times.trusted_ns, grace_ns)
-        } else {
-            let answer = connection.request(&ReadClock {}, Bytes::new(), deadline).await;
-            let Ok((clock, _)) = answer else { return };
-            (clock.wall_ns, 0, 0)
-        };
+        let answer = read_times(connection, deadline).await;
+        let Some(TimesAndGrace { times, grace_ns }) = answer else { return };
+        self.floor.record_member_floor(connection.node(), &times);
 
         let error_ns = self.own.steady_ns().saturating_sub(asked_ns) / 2;
         let at_ns = asked_ns + error_ns;
         let reading = ClockReading {
-            wall_ns,
-            trusted_ns,
+            wall_ns: times.clock.wall_ns,
+            trusted_ns: times.trusted_ns,
             grace_ns,
             at_ns,
             error_ns,
             connection: connection.stable_id(),
         };
-        self.record(connection.node(), PeerClock::Clock(reading));
+        self.record(connection.node(), reading);
     }
 }
 

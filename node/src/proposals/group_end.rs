@@ -10,31 +10,10 @@ use quorate_protocol::{
     map::{ClusterMap, Group, Shard},
 };
 
-use crate::context::NodeContext;
-
-/// From this minor version on, a node moves the points and hints that it holds after the end of a
-/// group.
-const STRAYS_MINOR: u16 = 4;
-
 /// Returns one of the `silent` members whose answer is needed to end the group, if there is one.
-pub(crate) fn needed_to_end(
-    cx: &NodeContext,
-    map: &ClusterMap,
-    group: &Group,
-    silent: &[NodeId],
-) -> Option<NodeId> {
-    needed_among(map, group, silent, |minor| cx.meta.all_speak(map, minor))
-}
-
-/// As [`needed_to_end`]. `all_speak` says whether every member has a minor version.
-fn needed_among(
-    map: &ClusterMap,
-    group: &Group,
-    silent: &[NodeId],
-    all_speak: impl FnOnce(u16) -> bool,
-) -> Option<NodeId> {
+pub(crate) fn needed_to_end(map: &ClusterMap, group: &Group, silent: &[NodeId]) -> Option<NodeId> {
     let mut owners = group.shards.iter().flat_map(|shard| &shard.owners);
-    if !owners.any(|owner| map.is_nearly_full(*owner)) || !all_speak(STRAYS_MINOR) {
+    if !owners.any(|owner| map.is_nearly_full(*owner)) {
         return silent.iter().copied().min();
     }
     let needed = |shard: &Shard| {
@@ -65,32 +44,30 @@ mod tests {
         map
     }
 
-    /// The needed node, if the oldest member has this minor version.
-    fn needed(map: &ClusterMap, silent: &[u64], oldest: u16) -> Option<u64> {
+    fn needed(map: &ClusterMap, silent: &[u64]) -> Option<u64> {
         let group = map.shard(SHARD).unwrap().group;
         let silent: Vec<_> = silent.iter().copied().map(NodeId).collect();
-        needed_among(map, group, &silent, |minor| minor <= oldest).map(|node| node.0)
+        needed_to_end(map, group, &silent).map(|node| node.0)
     }
 
     #[test]
-    fn a_group_ends_without_a_member_only_on_a_full_disk_and_if_that_member_can_move_strays() {
+    fn a_group_ends_without_a_member_only_on_a_full_disk() {
         let full = nearly_full(&THREE_OWNERS);
-        assert_eq!(needed(&full, &[3, 4], 4), None);
+        assert_eq!(needed(&full, &[3, 4]), None);
 
-        assert_eq!(needed(&full, &[3, 4], 3), Some(3));
-        assert_eq!(needed(&map_of_owners(&THREE_OWNERS), &[4], 4), Some(4));
+        assert_eq!(needed(&map_of_owners(&THREE_OWNERS), &[4]), Some(4));
     }
 
     #[test]
     fn the_owners_that_answer_must_know_every_write_at_quorum() {
-        assert_eq!(needed(&nearly_full(&THREE_OWNERS), &[2, 3], 4), Some(2));
+        assert_eq!(needed(&nearly_full(&THREE_OWNERS), &[2, 3]), Some(2));
 
         // The only intact owner is not enough, so the former owner would have to stand in.
         let mut releasing = nearly_full(&THREE_OWNERS[..2]);
         releasing.moves.push(move_at(MoveStep::Releasing, NodeId(3), NodeId(2)).into());
-        assert_eq!(needed(&releasing, &[3], 4), None);
+        assert_eq!(needed(&releasing, &[3]), None);
         let not_whole = NotWhole { shard: SHARD, lacking: vec![NodeId(2)], gone: 1 };
         releasing.not_whole.push(not_whole.into());
-        assert_eq!(needed(&releasing, &[3], 4), Some(3));
+        assert_eq!(needed(&releasing, &[3]), Some(3));
     }
 }

@@ -15,7 +15,7 @@ use quorate_protocol::{
     frame::MAX_PAYLOAD,
     hash::Slice,
     id::{NodeId, ShardId},
-    message::{DescribeImage, Ingest, Repaired, Spanned},
+    message::{Ingest, Repaired, Spanned},
     rows::cut::Size,
 };
 use quorate_transport::image::exchange_patiently;
@@ -27,7 +27,7 @@ use super::{
     narrow::{RegionGrid, ShardRegion},
     reconcile::{ReconcileError, ask, digests},
 };
-use crate::shard::{BUNDLES_MINOR, ScanError, ScanFilter, ScanItem, SeriesRows};
+use crate::shard::{ScanError, ScanFilter, ScanItem, SeriesRows};
 
 /// How long an owner may take for a frame of rows, including its wait for a permit.
 const INGEST_TIMEOUT: Duration = Duration::from_secs(300);
@@ -89,14 +89,12 @@ async fn offer_all<F>(mut left: Vec<ShardId>, offer: impl Fn(ShardId) -> F) -> V
 where
     F: Future<Output = Option<PushResults>>,
 {
-    // An owner of an earlier version never takes rows in this way, so it is not asked again.
-    let is_final = |result: &_| matches!(result, Ok(()) | Err(ReconcileError::Old));
     for attempt in 0..MAX_ATTEMPTS {
         if attempt > 0 && !left.is_empty() {
             sleep(RETRY_PAUSE).await;
         }
         for shard in std::mem::take(&mut left) {
-            if offer(shard).await.is_some_and(|results| !results.iter().any(is_final)) {
+            if offer(shard).await.is_some_and(|results| !results.iter().any(Result::is_ok)) {
                 left.push(shard);
             }
         }
@@ -137,9 +135,6 @@ pub(super) async fn push_missing(
 
     let progress = watch::Sender::new(Repaired::default());
     let target = SourceReplica::reach(repairs, owner, shard, &progress).await?;
-    if target.connection.welcome().minor < DescribeImage::MINOR {
-        return Err(ReconcileError::Old);
-    }
 
     // The owner's later writes are left out, because they cannot be in this copy.
     let up_to = repairs.shards.highest_version();
@@ -173,8 +168,7 @@ async fn send(target: &SourceReplica<'_>, region: ShardRegion) -> Result<(), Rec
     let ShardRegion { from, to, slice } = region;
     let SourceReplica { repairs, shard, .. } = *target;
     let failed = |error: ScanError| ReconcileError::Here(repairs.replicas.scan_failure(&error));
-    let takes_bundles = target.connection.welcome().minor >= BUNDLES_MINOR;
-    let filter = ScanFilter { from, to, slice, takes_bundles, ..ScanFilter::default() };
+    let filter = ScanFilter { from, to, slice, takes_bundles: true, ..ScanFilter::default() };
     let scan = repairs.shards.repair_scan(shard, filter).await;
     let mut scan = scan.map_err(|error| failed(error.into()))?;
 

@@ -1,5 +1,4 @@
-//! The requests by which backups and restores copy whole shards and the metadata. These ops were
-//! added in protocol 1.3.
+//! The requests by which backups and restores copy whole shards and the metadata.
 //!
 //! An *image* is the file of a shard that has had its dense pass (final compaction). Invariants:
 //! the receiver of an image checks it against the checksum that its sender has computed. A node
@@ -43,14 +42,8 @@ pub struct DescribeImage {
     pub meta_index: MetaIndex,
 }
 
-impl DescribeImage {
-    /// The first minor version of the protocol that has this op, and the other ops that copy shard
-    /// files.
-    pub const MINOR: u16 = 3;
-}
-
 /// The answer to [`DescribeImage`]. The payload is the format of the file as a little-endian `u32`,
-/// or empty for format 1. A peer is offered only the formats that its minor version knows.
+/// or empty for format 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageDescribed {
     /// The description of the file. It is `None` if the shard has not had its final compaction, or
@@ -150,11 +143,6 @@ pub struct Ingested {}
 pub struct MetaExport {
     /// The node answers only once its map has reached this index.
     pub meta_index: MetaIndex,
-}
-
-impl MetaExport {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 3;
 }
 
 /// The answer to `MetaExport`. The payload is a postcard-encoded

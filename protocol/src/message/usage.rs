@@ -10,8 +10,7 @@ use crate::{
     usage::Footprint,
 };
 
-/// Asks for the disk usage and series counts of some shards. Op `0x0057`, since protocol 1.3, on
-/// its own stream.
+/// Asks for the disk usage and series counts of some shards. Op `0x0057`, on its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measure {
     /// The metadata index of the requester's map.
@@ -21,8 +20,6 @@ pub struct Measure {
 }
 
 impl Measure {
-    /// The first minor version of the protocol that has this op.
-    pub const MINOR: u16 = 3;
     /// The maximum number of shards in a request.
     pub const MAX_SHARDS: usize = 64;
 }

@@ -54,9 +54,9 @@ pub struct HintAnswer {
 
 /// The answer to [`Write`], with separate results for the owner's copy and for each hint.
 ///
-/// Since protocol 1.3, the payload names the rows that a deletion covers
+/// Except for a minimal client, the payload names the rows that a deletion covers
 /// ([`CoveredRows`](crate::deletion::CoveredRows)). The results then refer only to the remaining
-/// values. Since protocol 1.6, the payload also names any rows that made the node refuse the write.
+/// values. It also names any rows that made the node refuse the write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
     /// The owner's copy, if one was asked for.
@@ -91,11 +91,6 @@ pub struct OrderedWritten {
     /// which marks a version that is ahead of its writer's clock. To overwrite the values of those
     /// writes, the requester must use a higher version.
     pub ahead: Version,
-}
-
-impl OrderedWrite {
-    /// The first minor version of the protocol that has the appended fields.
-    pub const MINOR: u16 = 4;
 }
 
 impl Message for OrderedWrite {

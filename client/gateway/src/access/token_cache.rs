@@ -152,11 +152,7 @@ pub(super) async fn follow(client: Client, publish: watch::Sender<Option<TokenCa
                 let _ = timeout(REFRESH_INTERVAL, changed).await;
                 continue;
             }
-            // A cluster that contains a node of an earlier version cannot have tokens.
-            Err(error) if error.code() == Code::Unsupported && known.edition == 0 => {
-                let index = client.map().index;
-                publish.send_replace(Some(TokenCache { index, ..TokenCache::default() }));
-            }
+
             Err(error) if !replace(&mut failing, true) => {
                 let error = format!("{error:#}");
                 tracing::warn!(%error, "cannot refresh the gateway's tokens");
