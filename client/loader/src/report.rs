@@ -82,7 +82,7 @@ pub struct Tally {
     /// The earliest and the latest time that the lines state, in nanoseconds since the Unix epoch.
     #[serde(default)]
     pub times: Option<(i64, i64)>,
-    /// The rejected rows of CSV that have the tags and the time of an earlier row, but other values.
+    /// The rejected rows of CSV that have the tags and time of an earlier row, but other values.
     #[serde(default)]
     pub repeated: usize,
 }

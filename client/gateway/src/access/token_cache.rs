@@ -14,7 +14,7 @@
 
 use std::{collections::HashMap, mem::replace, sync::Arc, time::Duration};
 
-use quorate_client::{Client, Code, Token, TokenHash, TokenNews, admin::Definitions};
+use quorate_client::{Client, Token, TokenHash, TokenNews, admin::Definitions};
 use quorate_protocol::id::MetaIndex;
 use tokio::{
     sync::watch,
@@ -152,7 +152,6 @@ pub(super) async fn follow(client: Client, publish: watch::Sender<Option<TokenCa
                 let _ = timeout(REFRESH_INTERVAL, changed).await;
                 continue;
             }
-
             Err(error) if !replace(&mut failing, true) => {
                 let error = format!("{error:#}");
                 tracing::warn!(%error, "cannot refresh the gateway's tokens");
