@@ -232,20 +232,35 @@ fn metric(
     FieldMetric { origin, field: field.name.clone(), semantics, name, spelled, bound_label }
 }
 
-/// The labels that the metrics of a series share. The values of tags that get the same name are
-/// joined by semicolons.
-pub(super) fn shared_labels(
-    series: SeriesName,
-    reader: ReaderGeneration,
-) -> BTreeMap<String, String> {
+/// The labels that the metrics of a series share.
+#[derive(Debug, Default)]
+pub(super) struct SharedLabels {
+    /// The values of tags that get the same name are joined by semicolons.
+    pub(super) values: BTreeMap<String, String>,
+    /// The stored keys of the labels whose names differ from them, joined in the same way.
+    pub(super) renamed_keys: BTreeMap<String, String>,
+}
+
+impl SharedLabels {
+    /// Names a stored metric of this series with its renamed tags, as in `disk:used,host.name`.
+    pub(super) fn stored_as(&self, metric: &FieldMetric, measurement: &[u8]) -> String {
+        self.renamed_keys.values().fold(metric.stored_as(measurement), |name, key| name + "," + key)
+    }
+}
+
+/// Turns the tags of a series into labels.
+pub(super) fn shared_labels(series: SeriesName, reader: ReaderGeneration) -> SharedLabels {
     let keeps_names = SeriesOrigin::of(&series).keeps_names(reader);
-    let mut labels = BTreeMap::new();
+    let mut labels = SharedLabels::default();
     for (key, value) in escape::labels(series.tags) {
         if key == NAME && value == series.measurement {
             continue;
         }
         let name = if keeps_names && key != NAME { text(&key) } else { label_name(&key) };
-        add(&mut labels, name, &text(&value));
+        if name.as_bytes() != key {
+            add(&mut labels.renamed_keys, name.clone(), &text(&key));
+        }
+        add(&mut labels.values, name, &text(&value));
     }
     labels
 }

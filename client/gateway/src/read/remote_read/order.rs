@@ -111,10 +111,19 @@ impl SeriesListing {
             scans: VecDeque::new(),
             held: budget.hold(),
             returned_bytes: 0,
+            counted_series: 0,
             only_labels,
             budget,
         };
         Self { sorter, positions: HashMap::new() }
+    }
+
+    /// Forgets all series, so that they can be listed again without counting twice.
+    pub(super) fn clear(&mut self) {
+        let LabelOrderSorter { budget, only_labels, evaluation, counted_series, .. } = &self.sorter;
+        let mut empty = Self::new(budget.clone(), *only_labels, evaluation.clone());
+        empty.sorter.counted_series = *counted_series;
+        *self = empty;
     }
 
     /// Adds a metric of the stored series with this key to the series with these labels. For a read
@@ -202,6 +211,8 @@ pub(super) struct LabelOrderSorter {
     /// The bytes of the last series that was handed out. They count until the next one is asked
     /// for.
     returned_bytes: usize,
+    /// The series that count towards the limit already, also from an earlier listing.
+    counted_series: usize,
     /// Whether the series are handed out without samples. There are no scans then.
     only_labels: bool,
 }
@@ -211,7 +222,10 @@ impl LabelOrderSorter {
     fn slot(&mut self, labels: SortKey) -> Result<usize, Error> {
         let slot = *self.series.entry(labels).or_insert(self.slots.len());
         if slot == self.slots.len() {
-            self.budget.count(1, 0)?;
+            if slot == self.counted_series {
+                self.budget.count(1, 0)?;
+                self.counted_series += 1;
+            }
             self.slots.push(SeriesSampleSlot::default());
         }
         Ok(slot)

@@ -1,10 +1,11 @@
-//! Keeps stored metrics apart that get the same name, such as `disk.used` and `disk_used`.
+//! Keeps stored metrics apart that get the same name, such as `disk.used` and `disk_used`, and
+//! series whose tag keys do.
 //!
 //! If one follows the other in time, a sender has renamed its metric, and they make one series. If
 //! their times overlap, they measure different things, and each gets the label [`STORED_AS`].
 //!
 //! Invariant: the points of series with equal labels are read in advance only if the selector
-//! matches several stored metrics of one name.
+//! matches several stored metrics of one name, or series that spell a label in different ways.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,11 +17,11 @@ use quorate_protocol::select::Grid;
 
 use super::{
     message::PromLabel,
-    naming::{self, FieldMetric, ReaderGeneration, SeriesOrigin},
+    naming::{self, FieldMetric, ReaderGeneration, SeriesOrigin, SharedLabels},
     order::SortKey,
 };
 
-/// The label that tells overlapping series apart. Its value is from [`FieldMetric::stored_as`].
+/// The label that tells overlapping series apart. Its value is from [`SharedLabels::stored_as`].
 pub(super) const STORED_AS: &str = "stored_as";
 /// How far before and after its range a read looks for an overlap, in ns. A short range may have
 /// only one sample of each metric, and neighbouring reads should agree on their labels.
@@ -41,6 +42,35 @@ struct SampleSpan {
 pub(super) struct SameNamedSeries {
     spans: BTreeMap<SortKey, Vec<SampleSpan>>,
     held: Held,
+}
+
+/// Finds the measurements in which different tag keys become the same label.
+#[derive(Debug, Default)]
+pub(super) struct TagSpellings {
+    /// The measurement of the latest series, and the first key that each of its labels came from.
+    measurement: Bytes,
+    keys: BTreeMap<String, String>,
+    pub(super) mixed: BTreeSet<Bytes>,
+}
+
+impl TagSpellings {
+    /// Notes the labels of a series. The series of a measurement must follow each other.
+    pub(super) fn note(&mut self, measurement: &Bytes, labels: &SharedLabels) {
+        if self.measurement != *measurement {
+            self.measurement = measurement.clone();
+            self.keys.clear();
+        }
+
+        // Every renamed label has an underscore.
+        for label in labels.values.keys().filter(|label| label.contains('_')) {
+            let key = labels.renamed_keys.get(label).unwrap_or(label);
+            match self.keys.get(label) {
+                Some(first) if first == key => {}
+                Some(_) => _ = self.mixed.insert(measurement.clone()),
+                None => _ = self.keys.insert(label.clone(), key.clone()),
+            }
+        }
+    }
 }
 
 /// Returns the metrics that share their name with another stored metric, by measurement.
@@ -94,11 +124,11 @@ impl SameNamedSeries {
             for metric in metrics.iter().filter(|metric| metric.origin == origin) {
                 let fields = series.fields.iter().filter(|field| field.name == metric.field);
                 for (_, partial) in fields.flat_map(|field| &field.windows) {
-                    let stored_as = metric.stored_as(&measurement);
+                    let stored_as = shared.stored_as(metric, &measurement);
                     let bytes = SERIES_BYTES + series.key.len() + 2 * stored_as.len();
                     self.held.reserve(self.held.bytes() + bytes).await?;
 
-                    let labels = SortKey::of(&metric.labels(shared.clone()));
+                    let labels = SortKey::of(&metric.labels(shared.values.clone()));
                     let span =
                         SampleSpan { stored_as, first: partial.first.0, last: partial.last.0 };
                     self.spans.entry(labels).or_default().push(span);

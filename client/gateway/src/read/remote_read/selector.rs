@@ -36,7 +36,7 @@ use super::{
     message::{PromSeries, ReadHints, ReadQuery},
     naming::{self, FieldMetric, NAME_LABEL, ReaderGeneration, SeriesOrigin},
     order::{LabelOrderSorter, SeriesListing, SortKey},
-    overlaps::{self, STORED_AS, SameNamedSeries},
+    overlaps::{self, STORED_AS, SameNamedSeries, TagSpellings},
     totals::DeltaEvaluation,
 };
 use crate::{
@@ -126,17 +126,6 @@ impl SeriesSelector {
         query.policy = Some(policy.name.clone());
         let candidates = self.candidates(schema, &budget, &mut held).await?;
 
-        let mut same_named = SameNamedSeries::new(&budget);
-        for (measurement, metrics) in overlaps::same_named(&candidates) {
-            let whole = Query { measurement: Some(measurement.clone()), ..query.clone() };
-            let tags = self.tags(&*source, whole.clone(), &candidates).await?;
-            let narrowed = self.with_tag_condition(whole, &tags, &source, &budget, &mut held)?;
-            let (query, source) = &*narrowed;
-            let fields = field_names(metrics.iter().map(|metric| &metric.field).collect());
-            let query = Query { fields, ..query.clone() };
-            same_named.read(&**source, query, &metrics, self.reader).await?;
-        }
-
         // A selector such as `{job="a"}` lists the database once, instead of each of its thousands
         // of measurements.
         let is_broad = candidates.len() > 1.max(schema.measurements.len() / 2);
@@ -147,30 +136,63 @@ impl SeriesSelector {
             SeriesListing::new(budget.clone(), self.only_labels, self.evaluation.clone());
         let mut queries = HashMap::new();
         let mut known = HashMap::<FilterInputs, FilteredQuery>::new();
-        for scope in scopes {
-            let whole = Query { measurement: scope.clone(), ..query.clone() };
-            let tags = self.tags(&*source, whole, &candidates).await?;
-            if !known.contains_key(&tags) {
+        let mut same_named = SameNamedSeries::new(&budget);
+        let mut to_compare = overlaps::same_named(&candidates);
+
+        // Only the list shows whether a label has several spellings. In that rare case, the series
+        // are compared and then listed again.
+        for is_last_pass in [false, true] {
+            for (measurement, metrics) in to_compare {
+                let whole = Query { measurement: Some(measurement.clone()), ..query.clone() };
+                let tags = self.tags(&*source, whole.clone(), &candidates).await?;
                 let narrowed =
-                    self.with_tag_condition(query.clone(), &tags, &source, &budget, &mut held)?;
-                known.insert(tags.clone(), narrowed);
+                    self.with_tag_condition(whole, &tags, &source, &budget, &mut held)?;
+                let (query, source) = &*narrowed;
+                let fields = field_names(metrics.iter().map(|metric| &metric.field).collect());
+                let query = Query { fields, ..query.clone() };
+                same_named.read(&**source, query, &metrics, self.reader).await?;
             }
-            let (query, source) = &*known[&tags];
-            let listed = Query { measurement: scope.clone(), ..query.clone() };
-            let mut found = MatchingSeriesLister {
-                selector: self,
-                candidates: &candidates,
-                same_named: &same_named,
-                after: after.as_ref(),
-                listing: &mut listing,
-                budget: &budget,
-            };
-            if self.only_labels {
-                found.add_confirmed(&**source, listed).await?;
-            } else {
-                found.add_indexed(&**source, listed).await?;
+
+            let mut spellings = TagSpellings::default();
+            for scope in &scopes {
+                let whole = Query { measurement: scope.clone(), ..query.clone() };
+                let tags = self.tags(&*source, whole, &candidates).await?;
+                if !known.contains_key(&tags) {
+                    let narrowed =
+                        self.with_tag_condition(query.clone(), &tags, &source, &budget, &mut held)?;
+                    known.insert(tags.clone(), narrowed);
+                }
+                let (query, source) = &*known[&tags];
+                let listed = Query { measurement: scope.clone(), ..query.clone() };
+                let mut found = MatchingSeriesLister {
+                    selector: self,
+                    candidates: &candidates,
+                    same_named: &same_named,
+                    spellings: &mut spellings,
+                    after: after.as_ref(),
+                    listing: &mut listing,
+                    budget: &budget,
+                };
+                if self.only_labels {
+                    found.add_confirmed(&**source, listed).await?;
+                } else {
+                    found.add_indexed(&**source, listed).await?;
+                }
+                queries.insert(scope.clone(), Arc::clone(&known[&tags]));
             }
-            queries.insert(scope, Arc::clone(&known[&tags]));
+
+            if is_last_pass || spellings.mixed.is_empty() {
+                break;
+            }
+            listing.clear();
+            to_compare = candidates
+                .iter()
+                .filter(|(measurement, _)| spellings.mixed.contains(*measurement))
+                .map(|(measurement, metrics)| {
+                    let numbers = metrics.iter().filter(|metric| !metric.semantics.is_bits);
+                    (measurement, numbers.collect())
+                })
+                .collect();
         }
 
         Ok(SelectorRead { queries, sorter: listing.finish(), rows: None, budget, _held: held })
@@ -327,7 +349,7 @@ impl SeriesSelector {
         let among = large.iter().find_map(|matcher| matcher.stored_values(keys));
         let reader = self.reader;
         let mut filter = SeriesFilter::new(move |key| {
-            let labels = naming::shared_labels(SeriesName::parse(key), reader);
+            let labels = naming::shared_labels(SeriesName::parse(key), reader).values;
             large.iter().all(|matcher| {
                 matcher.accepts(labels.get(&matcher.name).map_or("", String::as_str))
             })
@@ -353,6 +375,7 @@ struct MatchingSeriesLister<'a> {
     selector: &'a SeriesSelector,
     candidates: &'a CandidateMetrics,
     same_named: &'a SameNamedSeries,
+    spellings: &'a mut TagSpellings,
     /// The last series that the reader already has.
     after: Option<&'a SortKey>,
     listing: &'a mut SeriesListing,
@@ -422,6 +445,8 @@ impl<'a> MatchingSeriesLister<'a> {
         let series = SeriesName::parse(key);
         let origin = SeriesOrigin::of(&series);
         let shared = naming::shared_labels(series, self.selector.reader);
+        self.spellings.note(measurement, &shared);
+
         let (present, mut lacking): (Vec<&FieldMetric>, Vec<&FieldMetric>) = metrics
             .iter()
             .filter(|metric| metric.origin == origin)
@@ -435,10 +460,14 @@ impl<'a> MatchingSeriesLister<'a> {
         }
 
         for metric in present {
-            let mut labels = metric.labels(shared.clone());
+            let mut labels = metric.labels(shared.values.clone());
             if self.same_named.overlap(&labels) {
-                let mut apart = shared.clone();
-                naming::add(&mut apart, STORED_AS.to_owned(), &metric.stored_as(measurement));
+                let mut apart = shared.values.clone();
+                naming::add(
+                    &mut apart,
+                    STORED_AS.to_owned(),
+                    &shared.stored_as(metric, measurement),
+                );
                 labels = metric.labels(apart);
             }
 

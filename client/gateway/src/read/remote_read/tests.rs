@@ -324,6 +324,19 @@ fn metrics_of_one_name_stay_apart_in_the_series_where_their_times_overlap() {
 }
 
 #[test]
+fn series_whose_tag_keys_get_one_name_stay_apart_if_their_times_overlap() {
+    let memory = lines(
+        "tk,a.b=1 value=1 1000000\ntk,a_b=1 value=2 1000000\n\
+         tk,a.b=2 value=3 1000000\ntk,a-b=2 value=4 2000000",
+    );
+    let reader = ReaderGeneration::Current;
+    let all = ["tk a_b=1 stored_as=tk: 2", "tk a_b=1 stored_as=tk,a.b: 1", "tk a_b=2: 3 4"];
+    assert_eq!(shown(&memory, &[("__name__", "=", "tk")], reader), all);
+    assert_eq!(shown(&memory, &[("a_b", "=", "1")], reader), all[..2]);
+    assert_eq!(shown(&memory, &[("stored_as", "=", "tk,a.b")], reader), all[1..2]);
+}
+
+#[test]
 fn metrics_that_would_share_a_name_have_their_characters_spelled_out() {
     let text = "air 温度=1,湿度=2 0\n% value=3 0\n€ value=4 0\n$ value=5 0\n°C value=6 0\n\
                 m²x value=7 0\nm_x value=8 0\nrain höhe=9 0\n";
