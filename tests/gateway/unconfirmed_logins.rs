@@ -219,3 +219,27 @@ fn elections_and_a_full_disk_cost_no_request() {
         cluster.finish().await;
     });
 }
+
+#[test]
+fn a_list_without_a_majority_names_the_level_at_which_it_works() {
+    simulated(async {
+        let (mut cluster, _client, _) = start(3, 14_911).await;
+        let config = GatewayConfig { open: true, ..GatewayConfig::default() };
+        let open = serve(cluster.gateway(ALONE), config).await;
+        pass(2).await;
+        for other in OTHERS {
+            cluster.net().partition(host(other), host(ALONE));
+        }
+        pass(10).await;
+
+        for list in ["DATABASES", "RETENTION POLICIES", "USERS", "SHARDS"] {
+            let text = format!("SHOW {list}");
+            let refusal = ask(open.addr(), &query("GET", &text, "")).await.unwrap();
+            assert_eq!(refusal.status, 503, "{text}");
+            assert!(refusal.text().contains("consistency=one"), "{text}: {}", refusal.text());
+
+            let listed = ask(open.addr(), &query("GET", &text, "&consistency=one")).await.unwrap();
+            assert_eq!(listed.status, 200, "{text}: {}", listed.text());
+        }
+    });
+}

@@ -22,10 +22,11 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
-use quorate_client::ClusterMap;
+use quorate_client::{Advice, ClusterMap, Level};
 use quorate_influxql::{
     Budget, Chunks, Command, Context, Engine, Held,
-    admin::{Admin, UserAction},
+    admin::{Admin, List, UserAction},
+    ast::Statement,
     format::{Encoder, Format, Style},
 };
 use tokio::{
@@ -40,7 +41,11 @@ use crate::{
         UserUpdates,
         audit::{PendingAuditEntry, RequestAuthor},
     },
-    http::{advice::explain_query, content::HELD_BYTES, refusal::HttpRefusal},
+    http::{
+        advice::{explain, explain_query},
+        content::HELD_BYTES,
+        refusal::HttpRefusal,
+    },
     read::query_metrics::metered,
 };
 
@@ -290,7 +295,12 @@ impl StatementsReply {
                 refusal.text += statement.note_after(&error);
                 self.fail(refusal, has_rows)
             }
-            Err(_) => self.fail(HttpRefusal::temporary(TIMED_OUT), has_rows),
+            Err(_) => {
+                let needs_majority = is_confirmed_list(&statement)
+                    && !matches!(self.context.level, Level::Any | Level::One);
+                let advice = needs_majority.then_some(Advice::ReadOneReplica);
+                self.fail(HttpRefusal::temporary(explain(&TIMED_OUT, advice.as_slice())), has_rows)
+            }
         }
     }
 
@@ -321,5 +331,16 @@ impl StatementsReply {
         }
         self.encoder.end_statement(None, Some(&refusal.text));
         StatementPhase::Failed
+    }
+}
+
+/// Whether a statement lists metadata, which a majority confirms unless the level is one.
+const fn is_confirmed_list(statement: &Command) -> bool {
+    match statement {
+        Command::Statement(Statement::ShowDatabases | Statement::ShowPolicies { .. }) => true,
+        Command::Admin(Admin::Show(list)) => {
+            !matches!(list, List::Queries | List::Stats(_) | List::Diagnostics(_))
+        }
+        _ => false,
     }
 }
