@@ -6,7 +6,10 @@
 //! older gateways that do not know annotations. A function call on a wildcard or a pattern skips
 //! annotations and the bits of samples, but raw rows include them, so that copies keep them.
 
-use quorate_protocol::schema::FieldType;
+use quorate_protocol::{
+    map::{Field, Measurement},
+    schema::FieldType,
+};
 
 /// An annotation that is stored as a string field with a fixed value.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +64,17 @@ pub(crate) fn is_annotation(field: &[u8], kind: FieldType) -> bool {
     (is_text && kind == FieldType::String) || is_sample_bits(field, kind)
 }
 
-/// Whether a field has the bits of floats, which a reader must not take for samples.
+/// Whether [`SAMPLE_BITS`] is an application's own field here, because the measurement has other
+/// values, but no samples. If the field is alone, it may belong to a metric that was never finite.
+pub(crate) fn has_own_bits_field(measurement: &Measurement) -> bool {
+    let has = |name: &str| measurement.field(name.as_bytes()).is_some();
+    let is_other = |field: &Field| field.name != START && !is_annotation(&field.name, field.kind);
+    has(SAMPLE_BITS)
+        && ![SAMPLE, "gauge", "counter"].into_iter().any(has)
+        && measurement.fields.iter().any(is_other)
+}
+
+/// Whether a field may have the bits of floats, which a reader must not take for samples.
 pub(crate) fn is_sample_bits(field: &[u8], kind: FieldType) -> bool {
     kind == FieldType::Integer && (field == SAMPLE_BITS.as_bytes() || bits_owner(field).is_some())
 }

@@ -15,7 +15,7 @@ use super::{
     scope::{NameRole, SelectScope},
 };
 use crate::{
-    annotations::is_annotation,
+    annotations::{SAMPLE_BITS, is_annotation},
     ast::{Cast, Expr, Field},
     error::Error,
     syntax::{SyntaxTreeSize, additions::CASE},
@@ -170,10 +170,14 @@ impl ExpandedColumns {
             "min" | "max" => kind != FieldType::String,
             _ => !matches!(kind, FieldType::String | FieldType::Boolean),
         };
+        let is_hidden = |name: &str, kind| {
+            is_annotation(name.as_bytes(), kind)
+                && (name != SAMPLE_BITS || scope.may_have_sample_bits())
+        };
         allowance.spend(scope.columns.len() / 4)?;
         let prefix = call.alias.clone().unwrap_or_else(|| name_of(&call.expr));
         for (name, role) in &scope.columns {
-            if matches!(role, NameRole::Field(kind) if takes(*kind) && !is_annotation(name.as_bytes(), *kind))
+            if matches!(role, NameRole::Field(kind) if takes(*kind) && !is_hidden(name, *kind))
                 && matches(pattern, name, *role, allowance)?
             {
                 let expr = with_argument(&call.expr, name);

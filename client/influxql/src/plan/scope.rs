@@ -21,6 +21,7 @@ use super::{
     time::intersect,
 };
 use crate::{
+    annotations::{SAMPLE_BITS, has_own_bits_field},
     ast::{self, Cast},
     error::Error,
     source,
@@ -248,6 +249,18 @@ impl SelectScope {
             };
         }
         Ok(is_found)
+    }
+
+    /// Whether a measurement, also one of a subquery, may have the bits of samples in
+    /// [`SAMPLE_BITS`].
+    pub(super) fn may_have_sample_bits(&self) -> bool {
+        self.origins.iter().any(|origin| match origin {
+            RowOrigin::Subquery(plan) => plan.scope.may_have_sample_bits(),
+            RowOrigin::Stored(_, measurements) => measurements.iter().any(|measurement| {
+                measurement.field(SAMPLE_BITS.as_bytes()).is_some()
+                    && !has_own_bits_field(measurement)
+            }),
+        })
     }
 
     /// Whether a name is both a field and a tag. For a field, this needs a lookup.

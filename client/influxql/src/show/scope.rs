@@ -26,7 +26,7 @@ use super::{
     filter::{ShowFilter, matches},
 };
 use crate::{
-    annotations::is_sample_bits,
+    annotations::{SAMPLE_BITS, has_own_bits_field, is_sample_bits},
     ast::{Matcher, Measurement, Show, Subject},
     engine::Context,
     error::Error,
@@ -147,9 +147,13 @@ impl ShowScope {
             self.map.schema_named(database, policy.as_deref())
         });
         let known = schemas.filter_map(|schema| schema.measurement(measurement));
-        let fields = known.flat_map(|measurement| &measurement.fields);
         // Programs such as vmctl copy every listed number as a sample.
-        let fields = fields.filter(|field| !is_sample_bits(&field.name, field.kind));
+        let fields = known.flat_map(|measurement| {
+            measurement.fields.iter().filter(move |field| {
+                !is_sample_bits(&field.name, field.kind)
+                    || (field.name == SAMPLE_BITS && has_own_bits_field(measurement))
+            })
+        });
         fields.map(|field| [field.name.clone(), field.kind.name().into()]).collect()
     }
 

@@ -64,3 +64,17 @@ async fn staleness_markers_are_no_numbers_unless_they_are_named_or_copied() {
         assert_eq!(rows, expected, "{text}");
     }
 }
+
+#[tokio::test]
+async fn an_own_field_with_the_name_of_the_bits_is_a_number() {
+    let source =
+        stored("adc volts=2,value_bits=12i 1\nnan value_bits=9221120237041090560i 1").await;
+    for (text, expected) in [
+        ("SELECT mean(*) FROM adc", "12.0 2.0"),
+        ("SELECT mean(*) FROM (SELECT * FROM adc)", "12.0 2.0"),
+        ("SHOW FIELD KEYS", "value_bits integer; volts float"),
+    ] {
+        let (rows, _) = additions::run(&source, Limits::default(), text).await.expect(text);
+        assert_eq!(rows, expected, "{text}");
+    }
+}
