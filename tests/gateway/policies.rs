@@ -93,6 +93,7 @@ fn http_shortens_no_retention_to_minutes_if_that_deletes_points() {
         ] {
             let result = send(addr, create).await;
             assert!(result.contains("error") && result.contains("write 360s"), "{result}");
+            assert!(!result.contains("rp alter"), "{result}");
             let error = client.influxql("metrics", create).execute().await.unwrap_err();
             assert!(error.to_string().contains("m means minutes"), "{error}");
             assert!(try_ql(&client, create).await.unwrap_err().contains("write 360s"));
@@ -168,10 +169,12 @@ fn a_deletion_that_names_one_policy_empties_no_other() {
         put(&client, "long", "m,h=a v=5 10").await.unwrap();
 
         for text in ["DELETE WHERE time < 15s", "DROP SERIES FROM m, n", "DROP MEASUREMENT m"] {
-            for policy in ["default", "autogen", "misspelt"] {
+            for policy in ["default", "autogen"] {
                 let result = in_policy(policy, text).await;
                 assert!(result.contains("has matching points too"), "{text}: {result}");
             }
+            let result = in_policy("misspelt", text).await;
+            assert!(result.contains("does not exist") && !result.contains("--rp"), "{result}");
         }
         assert_eq!(ql(&client, "SELECT sum(v) FROM m, long.m").await, "0 8.0");
 

@@ -65,7 +65,15 @@ pub(super) async fn check_other_policies(
 
     for other in others.filter(|other| !other.groups.is_empty()) {
         if selects_values(client, deletion, &deletion.query.clone().policy(&other.name)).await? {
-            let option = shell::option("--rp", own.map_or(named, |own| &own.name));
+            let Some(own) = own else {
+                return Err(Error::statement(format!(
+                    "nothing was deleted: the request names the retention policy {named:?}, which \
+                     does not exist. SHOW RETENTION POLICIES lists the policies. To delete in all, \
+                     name no policy"
+                )));
+            };
+
+            let option = shell::option("--rp", &own.name);
             return Err(Error::statement(format!(
                 "nothing was deleted: the request names the retention policy {named:?}, but this \
                  statement applies to all policies, and {:?} has matching points too. To delete \

@@ -113,7 +113,7 @@ impl CollisionCheck {
                     return Err(Error::statement(format!(
                         "INTO would lose values: {:?} and another source measurement {finding} \
                          of {name:?} in one series at the time {time}. Keep them apart with \
-                         INTO :MEASUREMENT or GROUP BY *, or copy each with its own statement",
+                         INTO :MEASUREMENT, or copy each into its own measurement",
                         String::from_utf8_lossy(&origin.measurement)
                     )));
                 }
@@ -226,6 +226,7 @@ mod tests {
             check.begin_source();
             let error = push(&mut check, false, &[row]);
             assert!(words.map_or(error.is_empty(), |words| error.contains(words)), "{error}");
+            assert!(!error.contains("GROUP BY"), "{error}");
         }
     }
 }

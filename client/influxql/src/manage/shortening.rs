@@ -106,5 +106,6 @@ pub(super) async fn check_minutes(
     }
 
     let refusal = minutes::refusal(retention);
-    Err(Error::statement(format!("{refusal}, or use 'quorate rp alter' with --yes")))
+    let other_way = if present.is_some() { ", or use 'quorate rp alter' with --yes" } else { "" };
+    Err(Error::statement(format!("{refusal}{other_way}")))
 }
