@@ -136,3 +136,31 @@ fn reads_name_the_policies_that_have_the_points_they_ask_for() {
         assert!(said.contains("of points in 1 shard group"), "{said}");
     });
 }
+
+#[test]
+fn a_creation_may_be_repeated_but_gives_no_query_too_short_a_source() {
+    real(async {
+        let cluster = with_old_point().await;
+        let ql = async |text: &str| cluster.quorate(&["ql", "m", text]).await;
+        let set_up = "CREATE DATABASE e WITH DURATION 720s NAME \"default\"; \
+            CREATE RETENTION POLICY raw ON m DURATION 7d REPLICATION 1; \
+            CREATE CONTINUOUS QUERY daily ON m BEGIN \
+            SELECT mean(v) INTO days FROM raw.air GROUP BY time(1d) END; \
+            DROP RETENTION POLICY raw ON m";
+        let ended = ql(set_up).await;
+        assert_eq!(ended.code, Some(0), "{ended:?}");
+        script(&cluster, "db create e --retention 12m").await;
+
+        for ended in [
+            ql("CREATE RETENTION POLICY raw ON m DURATION 1h REPLICATION 1").await,
+            cluster.quorate(&["rp", "create", "m", "raw", "--retention", "1h"]).await,
+        ] {
+            assert!(ended.stderr.contains("query daily needs"), "{ended:?}");
+        }
+        assert!(!script(&cluster, "rp ls m").await.0.contains("raw"));
+
+        // The query does not follow the default policy.
+        script(&cluster, "rp create m short --retention 1h --default").await;
+        script(&cluster, "rp create m raw --retention 7d").await;
+    });
+}

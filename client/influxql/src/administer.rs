@@ -13,7 +13,10 @@ mod users;
 use quorate_client::{Client, Code, admin::Change};
 use quorate_protocol::{boxed, definition::Edit, id::ShardId, shell};
 
-pub use self::{continuous::check_retention_for_queries, statistics::Statistic};
+pub use self::{
+    continuous::{check_new_policy_for_queries, check_retention_for_queries},
+    statistics::Statistic,
+};
 use crate::{
     Command, Loss,
     admin::{Admin, DestinationUrl, SubscriptionName},

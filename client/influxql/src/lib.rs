@@ -133,7 +133,7 @@ pub use self::{
 };
 #[doc(hidden)]
 pub use self::{
-    administer::check_retention_for_queries,
+    administer::{check_new_policy_for_queries, check_retention_for_queries},
     manage::two_copies_warning,
     memory::Memory,
     messages::Messages,

@@ -126,6 +126,11 @@ async fn create_database(
     policy: Option<&str>,
     options: &PolicyOptions,
 ) -> Result<(), Error> {
+    if client.map().database_named(name).is_none() {
+        let first = spec(policy.unwrap_or(FIRST_POLICY), options);
+        crate::check_new_policy_for_queries(client, name, &first, true).await?;
+    }
+
     if let Some(policy) = policy.filter(|policy| *policy != FIRST_POLICY) {
         create_with_policy(client, name, policy, &replication_factor(options)).await?;
     }
@@ -233,6 +238,9 @@ async fn create_policy(
     database: &str,
     change: &PolicyChange,
 ) -> Result<(), Error> {
+    let new = spec(&change.name, &change.options);
+    crate::check_new_policy_for_queries(client, database, &new, change.default).await?;
+
     let name = Some(change.name.as_str());
     let options = as_imported(client, database, name, &change.options).await?;
     let created = client.admin().create_policy(database, &change.name, &options).await;

@@ -22,7 +22,7 @@ use quorate_protocol::{
 use crate::error::Error;
 
 /// InfluxDB's name for the first policy of a database, which dashboards often spell out.
-const AUTOGEN: &str = "autogen";
+pub(crate) const AUTOGEN: &str = "autogen";
 
 /// How long the nodes get to confirm that a map is current.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);

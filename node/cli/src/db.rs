@@ -96,25 +96,32 @@ pub(crate) async fn run(command: DbCommand, env: Env) -> Result<(), Fail> {
 }
 
 async fn create_database(args: CreateDatabaseArgs, env: Env) -> Result<(), Fail> {
-    let policy = PolicySpec {
-        name: FIRST_POLICY.to_owned(),
-        duration: args.retention.ns,
-        group_duration: args.shard_duration.unwrap_or(0),
-        replication: args.replication,
-    };
-    let change = Change::CreateDatabase { name: args.name.clone(), policy };
-    let outcome = args
-        .connect
-        .with(&env, async |client| {
-            let map = client.map();
-            let present = map.database_named(&args.name);
-            args.retention.check(present.and_then(|own| own.policy_named(Some(FIRST_POLICY))))?;
+    let create = args.connect.with(&env, async |client| {
+        // The default policy of an existing database may have any name.
+        let map = client.map();
+        let present = map.database_named(&args.name).and_then(|own| own.policy_named(None));
+        args.retention.check(present)?;
 
-            let outcome = client.admin().change_metadata(change).await?;
-            rp::tell_of_growth(client, &args.name, FIRST_POLICY).await;
-            Ok(outcome)
-        })
-        .await?;
+        let policy_name = present.map_or(FIRST_POLICY, |policy| policy.name.as_str());
+        let policy = PolicySpec {
+            name: policy_name.to_owned(),
+            duration: args.retention.ns,
+            group_duration: args.shard_duration.unwrap_or(0),
+            replication: args.replication,
+        };
+        if present.is_none() {
+            quorate_influxql::check_new_policy_for_queries(client, &args.name, &policy, true)
+                .await
+                .map_err(quorate_client::Error::from)?;
+        }
+
+        let change = Change::CreateDatabase { name: args.name.clone(), policy };
+        let outcome = client.admin().change_metadata(change).await?;
+        rp::tell_of_growth(client, &args.name, policy_name).await;
+        Ok(outcome)
+    });
+    let outcome = create.await?;
+
     let id = match outcome {
         Outcome::Database(id) => json!(id),
         _ => json!(null),

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use quorate_client::{Client, admin::Policy};
+use quorate_client::{Client, PolicySpec, admin::Policy};
 use quorate_protocol::{boxed, change::Change, definition::Edit, id::Version, map::ClusterMap};
 
 use super::{edit_definitions, stale_flags};
@@ -125,24 +125,61 @@ pub async fn check_retention_for_queries(
     policy: &Policy,
     retention_ns: u64,
 ) -> Result<(), Error> {
+    check_readers(client, &policy.name, retention_ns, |map, query, place| {
+        continuous::find(map, place).is_some_and(|(_, source)| source.id == policy.id)
+            && !query.outlasts(policy.duration)
+    })
+    .await
+}
+
+/// Like [`check_retention_for_queries`], for the creation of a policy. A stored query may still
+/// name a policy that was dropped. A policy that exists already is never refused.
+#[doc(hidden)]
+#[boxed]
+pub async fn check_new_policy_for_queries(
+    client: &Client,
+    database: &str,
+    policy: &PolicySpec,
+    is_default: bool,
+) -> Result<(), Error> {
+    if policy.duration == 0 {
+        return Ok(());
+    }
+
+    check_readers(client, &policy.name, policy.duration, |map, _, (read_database, read_policy)| {
+        let own = map.database_named(database);
+        let exists = |name: &str| own.is_some_and(|own| own.policy_named(Some(name)).is_some());
+        // Without a policy of that name, `autogen` stands for the default policy.
+        let is_alias = is_default && read_policy == source::AUTOGEN && !exists(read_policy);
+        read_database == database
+            && !exists(&policy.name)
+            && (*read_policy == policy.name || is_alias)
+    })
+    .await
+}
+
+/// Refuses a retention that is too short for a stored query with a source that `is_affected`.
+async fn check_readers(
+    client: &Client,
+    policy: &str,
+    retention_ns: u64,
+    is_affected: impl Fn(&ClusterMap, &continuous::Query, &continuous::Place) -> bool,
+) -> Result<(), Error> {
     let known = client.admin().definitions().await?;
     let map = client.map();
 
     for stored in known.queries() {
         let Ok(query) = continuous::Query::parse(&stored.text) else { continue };
-        let mut sources = query.sources().filter_map(|place| continuous::find(&map, place));
-        if sources.any(|(_, source)| source.id == policy.id)
-            && query.outlasts(retention_ns)
-            && !query.outlasts(policy.duration)
+        if query.outlasts(retention_ns)
+            && query.sources().any(|place| is_affected(&map, &query, place))
         {
             let name = Name(&stored.name);
             let database = Name(query.database());
             let needed = short(query.schedule.max_wait_for_final_run());
             return Err(Error::statement(format!(
-                "the continuous query {name} needs the points of policy {:?} for {needed}, so its \
-                 results would be partial. Keep them for at least {needed}, or first run DROP \
-                 CONTINUOUS QUERY {name} ON {database}",
-                policy.name
+                "the continuous query {name} needs the points of policy {policy:?} for {needed}, \
+                 so its results would be partial. Keep them for at least {needed}, or first run \
+                 DROP CONTINUOUS QUERY {name} ON {database}"
             )));
         }
     }
