@@ -30,8 +30,8 @@ use crate::{
     error::Error,
     foreign::{self, ForeignFileKind},
     options::LoadOptions,
-    parse::content::LineSelector,
-    read::LineTimes,
+    parse::content::{LineSelector, ParserContext},
+    read::{BlockQueue, LineTimes},
 };
 
 /// Where a load reads from. The first bytes show whether the data is compressed with gzip or zstd.
@@ -68,6 +68,8 @@ impl fmt::Debug for Source {
 pub(crate) struct OpenInput {
     /// The decoded text from the checkpoint on.
     pub(crate) source: Box<dyn Read + Send>,
+    /// The queue that has taken over `source`, if reading has begun before the load.
+    pub(crate) read_ahead: Option<BlockQueue>,
     /// The name for messages.
     pub(crate) name: String,
     /// The path of a regular file, which can be read twice.
@@ -131,7 +133,19 @@ impl OpenInput {
         let checkpoint = InputCheckpoint::start();
         let hash = Xxh3::new();
         let times = LineTimes::default();
-        Ok(Self { source, name, path, size, raw_bytes, checkpoint, hash, reading, selector, times })
+        Ok(Self {
+            source,
+            read_ahead: None,
+            name,
+            path,
+            size,
+            raw_bytes,
+            checkpoint,
+            hash,
+            reading,
+            selector,
+            times,
+        })
     }
 
     /// Opens the source of a load, with the rules for times that its options ask for.
@@ -172,6 +186,9 @@ impl OpenInput {
         let mut cutter = self.selector.cutter(1);
         let mut left = to.offset;
         let mut rest = Vec::new();
+        let mut checkpoint = to.clone();
+        let mut unchecked = checkpoint.before.as_mut().and_then(ParserContext::unchecked_table);
+        self.selector.set_precision(parsing.precision, self.times.has_precision());
         while left > 0 {
             let next = if has_ended { cutter.take_at_end() } else { cutter.take(usize::MAX) };
             let Some(mut chunk) = next else {
@@ -191,6 +208,9 @@ impl OpenInput {
             rest = chunk.text.split_off(length);
             left -= length as u64;
             self.hash.update(&chunk.text);
+            if let (LineSelector::Rows(tables), Some(table)) = (&self.selector, &mut unchecked) {
+                tables.replay(table, &chunk);
+            }
             if to.uses_default_time {
                 self.times.replay(chunk, parsing);
             }
@@ -199,7 +219,7 @@ impl OpenInput {
         if self.hash.digest() != to.hash {
             return Err(format!("{} differs from the input that was already loaded", self.name));
         }
-        self.checkpoint = to.clone();
+        self.checkpoint = checkpoint;
 
         rest.extend(cutter.into_unread());
         if rest.is_empty() {

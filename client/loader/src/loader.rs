@@ -17,7 +17,7 @@ use crate::{
     input::{OpenInput, Source},
     options::LoadOptions,
     parse::contexts::DestinationPolicy,
-    read,
+    read::{self, BlockQueue},
     rejects::RejectsWriter,
     report::Report,
     send::{InFlight, LoadSender},
@@ -67,6 +67,7 @@ impl Loader {
     /// Checks the options, and opens the input, the state file and the rejects file.
     ///
     /// This call blocks. To resume a load, it reads all of the input that earlier runs have loaded.
+    /// If lines get the time of their arrival, the stream is read from now on.
     ///
     /// # Errors
     /// If an option is invalid, a file cannot be opened, or the state file is in use or belongs to
@@ -85,6 +86,12 @@ impl Loader {
                 (Some(checkpointer), rejects, finished)
             }
         };
+
+        // Lines that arrive while the program connects must not end up in a single read.
+        if input.times.uses_arrivals() {
+            input.read_ahead = Some(BlockQueue::start(&mut input)?);
+        }
+
         let mut sender = LoadSender::new(options, parsing, rejects, InFlight::adaptive());
         if let Some(checkpointer) = checkpointer {
             sender.resume(checkpointer);
@@ -102,7 +109,7 @@ impl Loader {
     /// The bytes of [`Self::size`] that were read to reach the checkpoint of the state file.
     #[must_use]
     pub fn position(&self) -> u64 {
-        self.input.raw_bytes.bytes()
+        if self.input.read_ahead.is_some() { 0 } else { self.input.raw_bytes.bytes() }
     }
 
     /// The report of the earlier runs, if the state file shows that they have loaded all of the

@@ -1,33 +1,34 @@
 //! Reads and parses the input on two dedicated threads, so that neither step delays the network.
 //!
-//! Invariants: memory is bounded by two raw blocks, one batch that is being filled, two batches
+//! Invariants: memory is bounded by the [`BlockQueue`], one batch that is being filled, two batches
 //! that wait, and the hashes of [`RepeatedRowDetector`] and [`LineTimes`]. However slow the input
 //! is, lines that have arrived wait at most [`MAX_BATCH_DELAY`] for their batch to fill. A line
 //! that an input error has cut off is not parsed as if it were complete.
 
 mod batch_size;
+mod queue;
 mod repeats;
 mod replaced;
 mod times;
 
 use std::{
-    io::{self, Read},
-    sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel},
+    io,
+    sync::mpsc::RecvTimeoutError,
     thread,
     time::{Duration, Instant},
 };
 
-use quorate_client::Env;
 use quorate_protocol::{batch::Batch, line::Options};
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3;
 
-use self::repeats::RepeatedRowDetector;
-pub(crate) use self::{batch_size::BatchSize, repeats::MAX_REMEMBERED_ROWS, times::LineTimes};
+pub(crate) use self::{
+    batch_size::BatchSize, queue::BlockQueue, repeats::MAX_REMEMBERED_ROWS, times::LineTimes,
+};
+use self::{queue::InputBlock, repeats::RepeatedRowDetector};
 use crate::{
     error::Error,
-    input::{self, BLOCK_BYTES, ByteCounter, InputCheckpoint, OpenInput},
-    options::now,
+    input::{InputCheckpoint, OpenInput},
     parse::{
         chunk::{ChunkFormat, LineChunk},
         content::{LineSelector, LoadStop, SelectedLines},
@@ -83,27 +84,16 @@ impl ParsedBatch {
     }
 }
 
-/// The result of one read.
-struct InputBlock {
-    text: Vec<u8>,
-    /// The number of raw bytes that have been read so far.
-    raw_bytes: u64,
-    /// The time of the read, if lines without a time get it.
-    arrival: Option<i64>,
-}
-
 /// Starts reading. The channel delivers the batches, and then an error if reading failed.
 pub(crate) fn start(
-    input: OpenInput,
+    mut input: OpenInput,
     lines: BatchSize,
     options: Options,
 ) -> Result<mpsc::Receiver<Result<ParsedBatch, Error>>, Error> {
-    let (blocks, received) = sync_channel(2);
+    let blocks = input.read_ahead.take().map_or_else(|| BlockQueue::start(&mut input), Ok)?;
     let (parsed, out) = mpsc::channel(MAX_WAITING);
 
-    let OpenInput { mut source, name, raw_bytes, checkpoint, hash, mut selector, times, .. } =
-        input;
-    let env = times.env.clone();
+    let OpenInput { name, checkpoint, hash, mut selector, times, .. } = input;
     selector.set_precision(options.precision, times.has_precision());
     selector.resume(checkpoint.before.as_ref());
     let cutter = selector.cutter(checkpoint.line);
@@ -123,17 +113,12 @@ pub(crate) fn start(
         out: parsed,
     };
 
-    // These threads end with the input, or when the receiver of their output is dropped.
-    thread::Builder::new()
-        .name("read".to_owned())
-        .spawn(move || read(&mut *source, &raw_bytes, env.as_ref(), &blocks))
-        .map_err(Error::Thread)?;
-
+    // The thread ends with the input, or when the receiver of its output is dropped.
     thread::Builder::new()
         .name("parse".to_owned())
         .spawn(move || {
             loop {
-                let taken = match received.recv_timeout(parser.time_to_flush()) {
+                let taken = match blocks.take(parser.time_to_flush()) {
                     Ok(Ok(block)) => parser.block(&block),
                     Ok(Err(error)) => return parser.failed(error),
                     Err(RecvTimeoutError::Timeout) => parser.flush_partial_batch(),
@@ -149,29 +134,6 @@ pub(crate) fn start(
         })
         .map_err(Error::Thread)?;
     Ok(out)
-}
-
-fn read(
-    mut source: &mut (dyn Read + Send),
-    raw_bytes: &ByteCounter,
-    env: Option<&Env>,
-    blocks: &SyncSender<io::Result<InputBlock>>,
-) {
-    loop {
-        let mut block = vec![0; BLOCK_BYTES];
-        let next = match input::read(&mut source, &mut block) {
-            Ok(0) => return,
-            Ok(length) => {
-                block.truncate(length);
-                Ok(InputBlock { text: block, raw_bytes: raw_bytes.bytes(), arrival: env.map(now) })
-            }
-            Err(error) => Err(error),
-        };
-        let failed = next.is_err();
-        if blocks.send(next).is_err() || failed {
-            return;
-        }
-    }
 }
 
 /// Turns blocks into batches. Its methods return none when the thread should end.

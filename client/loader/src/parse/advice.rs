@@ -5,8 +5,8 @@
 
 use quorate_protocol::line::Reason;
 
-pub(super) const ZERO_BYTES: &str =
-    "the text has zero bytes; --encoding utf-16 reads UTF-16 without a byte-order mark";
+pub(super) const ZERO_BYTES: &str = "the text has zero bytes; --encoding utf-16 reads \
+    little-endian UTF-16 without a byte-order mark, and iconv converts big-endian text";
 pub(super) const LONE_RETURN: &str =
     "a carriage return alone does not end a line; convert the line ends to LF or CR LF";
 
@@ -93,7 +93,7 @@ mod tests {
     fn the_cause_is_named() {
         for (line, words) in [
             ("time,temp", "--format csv"),
-            ("m\0 \0v\0=\x001\0", "--encoding utf-16"),
+            ("m\0 \0v\0=\x001\0", "--encoding utf-16 reads little-endian"),
             ("m v=1 1\rm v=2 2", "convert the line ends"),
             ("2024-01-31;20.5", "--format csv"),
             ("disk,path=C:\\ 5", "a backslash before a space"),

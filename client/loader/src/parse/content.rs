@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     chunk::{ChunkFormat, LineChunk},
     contexts::{DestinationPolicy, ExportContexts, ExportPosition},
-    csv::{CsvTables, TableContext, TagLookup},
+    csv::{CsvTable, CsvTables, TableContext, TagLookup},
     cutter::ChunkCutter,
     scan::LineEndScanner,
 };
@@ -32,6 +32,16 @@ pub(crate) enum LineSelector {
 pub(crate) enum ParserContext {
     Context(ExportPosition),
     Heading(TableContext),
+}
+
+impl ParserContext {
+    /// See [`TableContext::unchecked_table`].
+    pub(crate) fn unchecked_table(&mut self) -> Option<&mut CsvTable> {
+        match self {
+            Self::Context(_) => None,
+            Self::Heading(heading) => heading.unchecked_table(),
+        }
+    }
 }
 
 /// The result of selecting from one chunk.

@@ -83,8 +83,15 @@ impl UnitCheck {
         Ok(self.observe(times))
     }
 
+    /// Takes the range of the times of earlier runs. If those have stored all their times in 1970,
+    /// as version 0.1.11 did without an option, the load continues as it began.
+    pub(crate) fn resume(&mut self, span: TimestampSpan) {
+        self.observe([span.0, span.1].into_iter());
+        self.means_1970 |= other_unit(span).is_some();
+    }
+
     /// Takes times of the load. Returns whether some of them are a mistake.
-    pub(crate) fn observe(&mut self, times: impl Iterator<Item = i64>) -> bool {
+    fn observe(&mut self, times: impl Iterator<Item = i64>) -> bool {
         self.has_times = true;
         let mut has_other_unit = false;
         for time in times.filter(|time| (0..YEAR).contains(time)) {
@@ -152,6 +159,18 @@ mod tests {
         ] {
             assert_eq!(suggested(text, given), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn a_load_that_has_stored_seconds_in_1970_continues_as_it_began() {
+        const SECONDS: i64 = 1_704_067_200;
+        let rejects_after = |span| {
+            let mut check = UnitCheck::default();
+            check.resume(span);
+            check.check_batch((SECONDS, SECONDS), [SECONDS].into_iter())
+        };
+        assert_eq!(rejects_after((SECONDS - 60, SECONDS - 1)), Ok(false));
+        assert_eq!(rejects_after((SECONDS - 60, SECONDS * 1_000_000_000)), Ok(true));
     }
 
     #[test]

@@ -52,15 +52,20 @@ impl LineTimes {
         }
     }
 
+    /// Whether lines without a time get the time of their arrival.
+    pub(crate) const fn uses_arrivals(&self) -> bool {
+        self.env.is_some()
+    }
+
     /// Whether the user has given the precision.
-    pub(super) const fn has_precision(&self) -> bool {
+    pub(crate) const fn has_precision(&self) -> bool {
         self.unit.is_none()
     }
 
     /// Continues after earlier runs, whose lines have stated these times.
     pub(crate) fn resume(&mut self, times: Option<TimestampSpan>) {
-        if let Some((unit, (first, last))) = self.unit.as_mut().zip(times) {
-            unit.observe([first, last].into_iter());
+        if let Some((unit, span)) = self.unit.as_mut().zip(times) {
+            unit.resume(span);
         }
     }
 

@@ -156,6 +156,19 @@ pub(super) fn check(
     check_unit(table, &evidence)
 }
 
+/// Gathers what rows show that are already loaded. Only a later row can still stop the load, and
+/// times that were stored in 1970 stay there.
+pub(super) fn recall(rows: &CsvRowFormat, table: &mut CsvTable, all: &[(&str, usize)]) {
+    if !std::mem::replace(&mut table.is_checked, true) {
+        table.assumptions = Assumptions::new(table, &rows.settings);
+    }
+
+    let _ = check(rows, table, all);
+    if table.assumptions.unit == TimeUnit::Assumed {
+        table.assumptions.unit = TimeUnit::Certain;
+    }
+}
+
 /// Whether the table may have points between thousands, and some column has had no number such as
 /// `980` yet.
 fn needs_whole_numbers(table: &CsvTable) -> bool {
@@ -215,7 +228,7 @@ impl Evidence {
     ) {
         let Some(samples) = &mut table.assumptions.decimal_point else { return };
         for (at, (column, cell)) in table.columns.iter().zip(cells).enumerate() {
-            if !column.may_have_numbers() || rows.settings.is_placeholder(&cell.text) {
+            if !column.may_have_numbers() || rows.settings.is_placeholder(&cell.text, table.comma) {
                 continue;
             }
 
@@ -315,8 +328,9 @@ fn check_unit(table: &mut CsvTable, evidence: &Evidence) -> Result<(), String> {
         return Ok(());
     }
 
-    // A series that begins before 1990 may pass through January 1970.
-    if evidence.has_historic_time {
+    // A series that begins before 1990 may pass through January 1970. The result of a query has
+    // one unit for all of its times, so a single recent time proves nanoseconds.
+    if evidence.has_historic_time || (table.is_influxql && evidence.has_recent_time) {
         table.assumptions.unit = TimeUnit::Certain;
         return Ok(());
     }
@@ -327,7 +341,6 @@ fn check_unit(table: &mut CsvTable, evidence: &Evidence) -> Result<(), String> {
     }
 
     if evidence.has_recent_time || !evidence.has_numeric_time {
-        // The result of a query has one unit for all of its times.
         table.assumptions.unit =
             if table.is_influxql { TimeUnit::Certain } else { TimeUnit::Recent };
     }

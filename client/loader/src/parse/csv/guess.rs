@@ -90,6 +90,7 @@ pub(super) fn complete(
         check_times(rows, &all)?;
         table.comma = Some(settings.comma.unwrap_or_else(|| has_comma(&table, &all)));
         table.assumptions = Assumptions::new(&table, settings);
+        table.is_checked = true;
     }
     if table.assumptions.are_open() {
         assumptions::check(rows, &mut table, &all)?;
@@ -148,8 +149,8 @@ fn sample_columns(
             let measurement = rows.measurement(entries).unwrap_or_default();
             let mut has_time = None;
             for (entry, seen) in open.iter().filter_map(|at| entries.get(*at)).zip(&mut seen) {
-                let is_empty = !entry.is_text
-                    && (is_missing(entry.text) || rows.settings.is_placeholder(entry.text));
+                let is_placeholder = rows.settings.is_placeholder(entry.text, Some(marks.comma));
+                let is_empty = !entry.is_text && (is_missing(entry.text) || is_placeholder);
                 match rows.stored(measurement, entries, entry) {
                     CellMeaning::Field(kind) => seen.stored_type = Some(kind),
                     CellMeaning::New if !is_empty => {

@@ -78,9 +78,11 @@ pub(super) fn is_missing(text: &str) -> bool {
     is_dashes(text) || MISSING_VALUE_MARKERS.iter().any(|marker| text.eq_ignore_ascii_case(marker))
 }
 
-/// Whether a cell has dashes and nothing else.
+/// Whether a cell has dashes and nothing else, apart from separators between them as in `--.-`.
 pub(super) fn is_dashes(text: &str) -> bool {
-    !text.is_empty() && text.chars().all(|c| DASHES.contains(&c))
+    text.starts_with(DASHES)
+        && text.ends_with(DASHES)
+        && text.chars().all(|c| DASHES.contains(&c) || ".,: ".contains(c))
 }
 
 /// Normalises a number: removes separators of thousands, and uses a decimal point and an ASCII
@@ -209,6 +211,11 @@ mod tests {
             ("N/A", Missing, Missing),
             ("---", Missing, Missing),
             ("\u{2014}", Missing, Missing),
+            ("--.-", Missing, Missing),
+            ("--,-", Missing, Missing),
+            ("--:--", Missing, Missing),
+            ("- -", Missing, Missing),
+            ("...", Not, Not),
             ("--5", Not, Not),
             ("inf", Not, Not),
             ("12 C", Not, Not),

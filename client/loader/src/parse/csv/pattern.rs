@@ -52,8 +52,10 @@ pub(super) fn read(
         return components.parsed.to_datetime().map(|time| [time.to_utc(); 2]).map_err(|_| wrong());
     }
     let local = components.local().ok_or_else(wrong)?;
+    let is_zulu = pattern.ends_with('Z') && !pattern.contains("%Z");
     match components.parsed.to_fixed_offset() {
         Ok(offset) => DefaultTimeZone::Offset(offset).at(local),
+        Err(_) if is_zulu && matches!(zone, DefaultTimeZone::Unknown(_)) => zone.named(local, "Z"),
         Err(_) => zone.named(local, components.zone),
     }
 }

@@ -35,6 +35,7 @@ use super::{
     stored::CellMeaning,
     time::CsvTimeParser,
     value::{by_format, type_of, value},
+    zone::names_utc,
 };
 use crate::parse::{
     chunk::LineChunk,
@@ -58,6 +59,9 @@ pub(crate) struct CsvTable {
     pub(super) is_influxql: bool,
     #[serde(default, skip_serializing_if = "Assumptions::is_empty")]
     pub(super) assumptions: Assumptions,
+    /// Whether `assumptions` reflects the rows so far.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_checked: bool,
 }
 
 /// Describes how the rows of a chunk are parsed. The table has no columns until `CsvTables` has
@@ -99,6 +103,8 @@ struct RowWarnings {
     has_empty_row: bool,
     /// The first column of text in which dashes were taken for a missing value.
     dashed_column: Option<String>,
+    /// The columns that have had only placeholders which no option names.
+    valueless_columns: BTreeSet<String>,
     /// Whether a query result seems to have been escaped for a spreadsheet, although
     /// `--spreadsheet` was not given.
     has_spreadsheet_escapes: bool,
@@ -116,6 +122,16 @@ impl RowWarnings {
                 declare(&name, "string")
             )
         });
+        let valueless = self.valueless_columns.first().map(|first| {
+            let names: Vec<_> =
+                self.valueless_columns.iter().map(|name| format!("{name:?}")).collect();
+            format!(
+                "these columns have had only placeholders such as NA or --, which count as \
+                 missing: {}; an option such as {} stores them as text",
+                names.join(", "),
+                declare(first, "string")
+            )
+        });
         let guarded = self.has_spreadsheet_escapes.then(|| {
             "warning: some text has an apostrophe before =, +, - or @, which is stored with it; \
              CSV from the web page or for a spreadsheet needs --spreadsheet"
@@ -127,7 +143,7 @@ impl RowWarnings {
                 declare(&name, "field")
             )
         });
-        empty.into_iter().chain(dashed).chain(guarded).chain(replaced)
+        empty.into_iter().chain(dashed).chain(valueless).chain(guarded).chain(replaced)
     }
 }
 
@@ -238,7 +254,7 @@ impl CsvRowFormat {
             column.role == ColumnRole::Ignored
                 && column.is_undeclared
                 && !is_missing(text)
-                && !self.settings.is_placeholder(text)
+                && !self.settings.is_placeholder(text, self.table.comma)
         };
         let Some((position, entry)) = (1..).zip(entries).find(|(_, entry)| has_lost_value(entry))
         else {
@@ -335,6 +351,13 @@ impl CsvRowFormat {
                 };
 
                 match self.value(entry, declared, declared.or(known)).map_err(first_fault)? {
+                    None if declared.or(known).or(entry.column.guess).is_none()
+                        && matches!(entry.column.role, ColumnRole::Field(_))
+                        && !warnings.valueless_columns.contains(name)
+                        && !self.settings.is_placeholder(entry.text, self.table.comma) =>
+                    {
+                        warnings.valueless_columns.insert(name.to_owned());
+                    }
                     None => {}
                     Some(Value::String(_))
                         if is_dashes(entry.text)
@@ -380,7 +403,7 @@ impl CsvRowFormat {
         known: Option<FieldType>,
     ) -> Result<Option<Value>, CsvRowError> {
         let ColumnEntry { column, text, .. } = *entry;
-        if !entry.is_text && self.settings.is_placeholder(text) {
+        if !entry.is_text && self.settings.is_placeholder(text, self.table.comma) {
             return Ok(None);
         }
 
@@ -550,6 +573,10 @@ fn instants(
     if time_cells.is_empty() {
         return Err(CsvRowError { at, reason: "the row has no time".to_owned() });
     }
+
+    let is_utc = parser.needs_zone() && time_cells.iter().any(|cell| names_utc(&cell.column.name));
+    let in_utc = is_utc.then(|| parser.assuming_utc());
+    let parser = in_utc.as_ref().unwrap_or(parser);
     let read = |time_cells: &[&ColumnEntry<'_>]| {
         let layout = join_time_columns(time_cells, |entry| &entry.column.format);
         parser.read(&join_time_columns(time_cells, |entry| entry.text), layout.trim(), unit)

@@ -10,7 +10,7 @@ use super::{
     annotations::ColumnType,
     header::{ColumnRole, CsvColumn},
     names,
-    number::DecimalMark,
+    number::{DecimalMark, MAX_EXACT_FLOAT, ParsedNumber, has_leading_zero, number},
     options::{CsvOptions, RepeatedHour},
     query_output::unguard,
     stored::TagLookup,
@@ -107,9 +107,16 @@ impl CsvSettings {
         !self.is_precision_given && self.precision == Precision::Nanoseconds
     }
 
-    /// Whether `--missing` names this text.
-    pub(super) fn is_placeholder(&self, text: &str) -> bool {
-        self.options.missing.iter().any(|placeholder| placeholder == text)
+    /// Whether `--missing` names this text, or the number that it has with the table's decimal
+    /// mark.
+    pub(super) fn is_placeholder(&self, text: &str, comma: Option<bool>) -> bool {
+        let has_value = |value: f64| {
+            value.abs() < MAX_EXACT_FLOAT
+                && !has_leading_zero(text)
+                && number(text, self.decimal_mark(comma)) == ParsedNumber::Is(value)
+        };
+        let mut placeholders = self.options.missing.iter();
+        placeholders.any(|other| other == text || other.parse().is_ok_and(has_value))
     }
 
     /// The decimal mark of a table. `comma` is what its rows have shown, if they have been read.

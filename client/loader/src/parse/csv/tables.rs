@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     annotations::{CsvAnnotations, HeaderCell},
-    assumptions::Assumptions,
+    assumptions::{self, Assumptions},
     cells::{cells, quote},
     first_rows::check_losses,
     guess::complete,
@@ -56,6 +56,15 @@ pub(crate) struct TableContext {
     /// continues so on any machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     needs_zone: bool,
+}
+
+impl TableContext {
+    /// The table, if version 0.1.11 has loaded rows of it. That version recorded no assumptions, so
+    /// [`CsvTables::replay`] has to find them.
+    pub(crate) fn unchecked_table(&mut self) -> Option<&mut CsvTable> {
+        let table = self.table.as_mut().filter(|table| table.comma.is_some() && !table.is_checked);
+        table.map(Arc::make_mut)
+    }
 }
 
 const fn is_zero(count: &u8) -> bool {
@@ -129,6 +138,21 @@ impl CsvTables {
         }
     }
 
+    /// Updates the assumptions of a table from a chunk that an earlier run has loaded.
+    pub(crate) fn replay(&self, table: &mut CsvTable, chunk: &LineChunk) {
+        if table.is_checked && !table.assumptions.are_open() {
+            return;
+        }
+
+        // Rows count as the first ones of their table while it has no decimal mark.
+        let comma = table.comma.filter(|_| table.is_checked);
+        let rows = CsvRowFormat::new(Arc::new(CsvTable { comma, ..table.clone() }), &self.settings);
+        let all: Vec<_> = chunk.rows().filter(|(row, _)| rows.check_time(row).is_ok()).collect();
+        if !all.is_empty() {
+            assumptions::recall(&rows, table, &all);
+        }
+    }
+
     /// The context for a checkpoint; none while no header or annotation has been read.
     pub(crate) fn checkpoint_context(&self) -> Option<&TableContext> {
         (self.heading != TableContext::default()).then_some(&self.heading)
@@ -193,7 +217,8 @@ impl CsvTables {
                     reason = format!(
                         "{reason}. The rows before line {line} are loaded as they were read, and \
                          the others are not. A new load of the whole input replaces wrong values, \
-                         but points with wrong times have to be deleted"
+                         but points with wrong times have to be deleted. If this load has a state \
+                         file, the new one needs another"
                     );
                 }
                 SelectedLines {
@@ -267,7 +292,9 @@ impl CsvTables {
         if self.heading.unit_rows_left == 0 || table.is_blank(row) {
             return false;
         }
-        if !CsvRowFormat::new(Arc::clone(table), &self.settings).is_unit_row(row, later) {
+        let follows_units = self.heading.unit_rows_left < MAX_UNIT_ROWS;
+        let rows = CsvRowFormat::new(Arc::clone(table), &self.settings);
+        if !rows.is_unit_row(row, later, follows_units) {
             self.heading.unit_rows_left = 0;
             return false;
         }
@@ -374,6 +401,7 @@ impl CsvTables {
                 comma: None,
                 is_query_output: query_output::is_header(row),
                 assumptions: Assumptions::default(),
+                is_checked: false,
             };
             self.heading.table = Some(Arc::new(table));
         }

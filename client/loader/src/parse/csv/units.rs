@@ -1,7 +1,10 @@
 //! Recognises the rows of units that loggers and spreadsheets put under a header.
 //!
 //! Invariant: a row that has a time or a reading is never a row of units, and neither is a row that
-//! has text only in columns of text. Such a row is data, so it is loaded or rejected.
+//! has text only in columns of text. Nor is the first row if its time is empty and it has any text
+//! in such a column. Such rows are data, so they are loaded or rejected.
+
+use std::collections::BTreeSet;
 
 use super::{
     header::ColumnRole,
@@ -16,8 +19,8 @@ const LOOKAHEAD_ROWS: usize = 20;
 
 impl CsvRowFormat {
     /// Whether a row under the header has units or other labels. `later` is the text that follows
-    /// it, as far as it has been read.
-    pub(super) fn is_unit_row(&self, row: &str, later: &[u8]) -> bool {
+    /// it, as far as it has been read. `follows_units` says that the row above has units.
+    pub(super) fn is_unit_row(&self, row: &str, later: &[u8], follows_units: bool) -> bool {
         let labelled = self.with_entries(row, |entries| Ok(labelled_columns(entries)));
         let labelled = labelled.unwrap_or_default();
         if labelled.is_empty() || self.check_time(row).is_ok() {
@@ -29,14 +32,32 @@ impl CsvRowFormat {
             .filter_map(|line| std::str::from_utf8(line).ok())
             .filter(|line| self.check_time(line).is_ok())
             .collect();
-        let has_reading_under_label = |row: &&str| {
-            let found = self.with_entries(row, |entries| {
-                let mut under = labelled.iter().filter_map(|at| entries.get(*at));
-                Ok(under.any(|entry| !entry.text.is_empty() && !is_word(entry.text)))
+
+        // The labelled columns in which later rows have readings, and those with text.
+        let mut with_readings = BTreeSet::new();
+        let mut with_text = BTreeSet::new();
+        for row in &data {
+            let _ = self.with_entries(row, |entries| {
+                for (at, entry) in labelled.iter().filter_map(|at| Some((*at, entries.get(*at)?))) {
+                    if !entry.text.is_empty() && !is_word(entry.text) {
+                        with_readings.insert(at);
+                    } else if is_word(entry.text) && !self.settings.is_placeholder(entry.text, None)
+                    {
+                        with_text.insert(at);
+                    }
+                }
+                Ok(())
             });
-            found.unwrap_or_default()
-        };
-        data.is_empty() || data.iter().any(has_reading_under_label)
+        }
+
+        let has_time_label = self.with_entries(row, |entries| {
+            let mut times = entries.iter().filter(|entry| entry.column.role == ColumnRole::Time);
+            Ok(times.any(|entry| !entry.text.is_empty()))
+        });
+        let may_label_text = follows_units || has_time_label.unwrap_or_default();
+        data.is_empty()
+            || (!with_readings.is_empty()
+                && (may_label_text || with_text.is_subset(&with_readings)))
     }
 }
 

@@ -56,7 +56,8 @@ impl DefaultTimeZone {
         // A zone such as that of London differs from UTC only for a part of the year.
         let now = Utc::now();
         let mut quarters = (0..4).map(|quarter| now - TimeDelta::days(91 * quarter));
-        let is_utc = quarters.all(|time| offset_at(time).local_minus_utc() == 0);
+        let is_utc = quarters.all(|time| offset_at(time).local_minus_utc() == 0)
+            && (named.is_some() || may_be_utc(&env::var("TZ").unwrap_or_default()));
 
         // Unit tests must not depend on the machine that runs them.
         if is_utc || cfg!(test) { Self::default() } else { Self::Unknown(named) }
@@ -133,6 +134,13 @@ fn zone_of_machine() -> Option<Tz> {
     name.trim_start_matches(':').rsplit("zoneinfo/").next()?.parse().ok()
 }
 
+/// Whether a value of `TZ` that is not the name of a zone may mean UTC. chrono also assumes UTC for
+/// rules that it cannot read, such as `CET-1CEST`.
+fn may_be_utc(variable: &str) -> bool {
+    let variable = variable.trim_start_matches(':');
+    variable.is_empty() || variable.starts_with('/') || names_utc(variable)
+}
+
 /// The instant at which the clocks of a zone showed this time with this abbreviation.
 fn instant_with_abbreviation(zone: Tz, local: NaiveDateTime, name: &str) -> Option<DateTime<Tz>> {
     let found = zone.from_local_datetime(&local);
@@ -162,11 +170,20 @@ fn parse_explicit_zone(name: &str) -> Option<DefaultTimeZone> {
 
 /// The offset other than zero that a column's name has, as in `Date Time, GMT+02:00`.
 pub(super) fn offset_in_name(name: &str) -> Option<FixedOffset> {
-    let start = name.find("GMT").or_else(|| name.find("UTC"))?;
+    let name = name.to_ascii_uppercase();
+    let last_word = || name.rfind(['(', '[', ' ']).map(|at| at + 1);
+    let start = name.find("GMT").or_else(|| name.find("UTC")).or_else(last_word)?;
     match parse_explicit_zone(name[start..].trim_end_matches([')', ']']))? {
         DefaultTimeZone::Offset(offset) if offset.local_minus_utc() != 0 => Some(offset),
         _ => None,
     }
+}
+
+/// Whether the last word of a name is UTC or GMT, with no offset other than zero.
+pub(super) fn names_utc(name: &str) -> bool {
+    let name = name.trim_end_matches([')', ']', '0', ':', '+', '-']);
+    let word = name.rsplit(['(', '[', ' ', '_', ',']).next().unwrap_or_default();
+    word.eq_ignore_ascii_case("UTC") || word.eq_ignore_ascii_case("GMT")
 }
 
 /// Reads `+02:00`, `+0200` or `+02`.
@@ -183,4 +200,19 @@ fn offset(text: &str) -> Option<FixedOffset> {
         _ => return None,
     };
     FixedOffset::east_opt(sign * minutes * 60)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_variable_that_is_not_understood_is_not_utc() {
+        for variable in ["", "UTC0", "utc", "GMT+0", ":/etc/localtime"] {
+            assert!(may_be_utc(variable), "{variable}");
+        }
+        for variable in ["CET-1CEST", "GMT0BST", "UTC+10", "Europe/Berlim"] {
+            assert!(!may_be_utc(variable), "{variable}");
+        }
+    }
 }

@@ -14,7 +14,7 @@ use quorate_protocol::line::Options;
 
 use super::{open, read_as};
 use crate::{
-    BlockLoader, Encoding, Error, Event, LoadOptions, Precision, Source, dry_run,
+    BlockLoader, Encoding, Error, Event, LoadOptions, Loader, Precision, Source, dry_run,
     read::{BatchSize, start},
 };
 
@@ -128,6 +128,26 @@ fn only_a_line_without_a_time_that_changes_a_value_is_rejected() {
     assert_eq!(loaded.points.join("|"), expected);
     let [first, second] = &loaded.errors[..] else { panic!("{loaded:?}") };
     assert!(first.starts_with("5:1 the line has no time") && second.starts_with("8:1"));
+}
+
+/// A stream that reports each of its reads.
+struct Announcing(std::sync::mpsc::Sender<()>);
+
+impl Read for Announcing {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.send(()).map_err(io::Error::other)?;
+        b"m v=1\n".as_slice().read(buffer)
+    }
+}
+
+#[test]
+fn a_stream_is_read_before_the_load_has_a_client() {
+    let (sender, reads) = std::sync::mpsc::channel();
+    let source = Source::reader("sensor", Announcing(sender));
+    let _loader = Loader::open(source, &LoadOptions::new("db")).unwrap();
+    for _ in 0..100 {
+        reads.recv_timeout(Duration::from_secs(60)).unwrap();
+    }
 }
 
 /// A stream that never pauses for long, and never fills a batch.

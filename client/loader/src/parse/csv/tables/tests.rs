@@ -381,6 +381,23 @@ fn a_named_placeholder_costs_its_cell_and_never_a_tag() {
 }
 
 #[test]
+fn a_numeric_placeholder_is_compared_as_a_number() {
+    let options = CsvOptions::new().measurement("m").missing(["-9999"]);
+    let tables = CsvTables::new(CsvSettings::new(options).unwrap());
+    for text in ["time,a,b\n1,-9999.0,-9999.5\n", "time;a;b\n1;-9999,00;-9999,5\n"] {
+        assert_eq!(read_in(&tables, text, 100), (vec!["m b=-9999.5 1".to_owned()], vec![], None));
+    }
+}
+
+#[test]
+fn a_column_of_text_may_have_a_label_if_the_time_has_one() {
+    for units in ["TS,V,code\n,Avg,Smp\n", ",V,\n", ",V,-\n"] {
+        let text = format!("time,v,s\n{units}1,1,a\n");
+        assert_eq!(points(&["--measurement", "m"], &text), ["m s=\"a\",v=1 1"]);
+    }
+}
+
+#[test]
 fn rows_of_units_are_skipped_under_each_header() {
     let head = "time,n,air\nTS,1,\"\u{b0}C\"\n\n,,Avg\n";
     let text = format!("{head}1,1,-2.5\n{head}2,2,NAN\n");
@@ -398,6 +415,7 @@ fn a_row_of_data_without_a_time_is_rejected_and_decides_no_type() {
     for (text, expected) in [
         ("time,a,b\n,x,5\n1,1,2\n", "m a=1,b=2 1"),
         ("time,a,b\n,start,\n1,stop,2\n", "m a=\"stop\",b=2 1"),
+        ("time,a,b\n,ERR,boot\n1,1,up\n", "m a=1,b=\"up\" 1"),
         ("time,a\n2024-13-45,x\n1,1\n", "m a=1 1"),
         ("time,a\n1,1\nTotal,none yet\n", "m a=1 1"),
     ] {

@@ -86,6 +86,15 @@ fn a_given_precision_is_not_doubted() {
     assert_eq!(read_in(&tables, text, 100).0, ["m v=1 1704067200"]);
 }
 
+#[test]
+fn a_result_with_a_recent_time_may_have_points_in_1970() {
+    let early = "name,tags,time,v\nm,,1704067200,1\n";
+    assert_eq!(points(&[], &format!("{early}m,,1704067200000000000,2\n")).len(), 2);
+
+    // With `epoch=s`, the HTTP API writes the same header.
+    assert!(stopped(&[], early).contains("--precision s"));
+}
+
 /// The tables of a load on a machine that is not in UTC.
 fn outside_utc() -> CsvTables {
     let mut settings = CsvSettings::of(&M).unwrap();
@@ -107,7 +116,12 @@ fn times_without_a_zone_are_refused_outside_utc() {
 #[test]
 fn times_without_a_zone_are_refused_if_their_column_names_an_offset() {
     let options = |name| [&M[..], &["--time", name]].concat();
-    for (name, offset) in [("Date Time, GMT+02:00", "+02:00"), ("Time (UTC-5)", "-05:00")] {
+    for (name, offset) in [
+        ("Date Time, GMT+02:00", "+02:00"),
+        ("Time (UTC-5)", "-05:00"),
+        ("Time (+02:00)", "+02:00"),
+        ("time_gmt+2", "+02:00"),
+    ] {
         let text = format!("\"{name}\",v\n2024-07-01 13:00,1\n");
         assert!(stopped(&options(name), &text).contains(offset), "{name}");
     }
@@ -116,7 +130,22 @@ fn times_without_a_zone_are_refused_if_their_column_names_an_offset() {
     assert_eq!(read_in(&tables(&options("Time (UTC+00:00)")), text, 100).0, ["m v=1 0"]);
 }
 
-/// Options cannot be added to a load that resumes, so the new refusals would end it for good.
+#[test]
+fn a_name_or_a_pattern_that_says_utc_needs_no_zone() {
+    for (option, value, text, is_utc) in [
+        ("--time", "Time (UTC)", "Time (UTC),v\n1970-01-01 00:00,1\n", true),
+        ("--time", "time_gmt", "time_gmt,v\n1970-01-01 00:00,1\n", true),
+        ("--time", "Time (BST/GMT)", "Time (BST/GMT),v\n1970-01-01 00:00,1\n", false),
+        ("--time-format", "%FT%RZ", "time,v\n1970-01-01T00:00Z,1\n", true),
+    ] {
+        let mut settings = CsvSettings::of(&["--measurement", "m", option, value]).unwrap();
+        settings.times = settings.times.needing_zone();
+        let (points, ..) = read_in(&CsvTables::new(settings), text, 100);
+        assert_eq!(points == ["m v=1 0"], is_utc, "{value}");
+    }
+}
+
+/// Options cannot be added to a load that resumes, so it keeps its zone, its unit and its columns.
 #[test]
 fn a_load_that_0_1_11_has_begun_continues_as_it_began() {
     let stored = r#"{"table":{"separator":59,"comma":false,"is_own":false,"columns":[
@@ -125,9 +154,13 @@ fn a_load_that_0_1_11_has_begun_continues_as_it_began() {
             {"name":"v","role":{"field":null},"guess":"Float","part":0,"is_undeclared":true}]},
         "annotations":{"types":[],"groups":[],"defaults":[]},"separator":null,"order":{}}"#;
     let mut tables = outside_utc();
-    tables.resume(&serde_json::from_str(stored).unwrap());
+    let mut heading: TableContext = serde_json::from_str(stored).unwrap();
+    let text = b";time;v\n6;1704067100;970\n".to_vec();
+    let loaded = LineChunk { text, first_line: 1, format: tables.form(), source: None };
+    tables.replay(heading.unchecked_table().unwrap(), &loaded);
+    tables.resume(&heading);
 
-    let (points, errors, stopped) = read_in(&tables, "7;1970-01-01;980\n8;1704067200;1.250\n", 100);
+    let (points, errors, stopped) = read_in(&tables, "7;1970-01-01;980\n8;1704067200;1.25\n", 100);
     assert_eq!((errors, stopped), (vec![], None));
     assert_eq!(points, ["m v=980 0", "m v=1.25 1704067200"]);
 }
