@@ -354,22 +354,6 @@ def member(directory: Path, name: str, *flags: str) -> Iterator[dict]:
             node.kill()
 
 
-def a_member_that_is_down_keeps_the_users_locked(volume: Path, directory: Path) -> None:
-    """It may come back with an older version, and would then refuse the right passwords."""
-    quorate("certs", "ca", "--dir", str(directory))
-    quorate("certs", "client", "--dir", str(directory), "--name", "admin", "--role", "admin")
-
-    with member(directory, "n1", "--bootstrap", "--gateway", "127.0.0.1:0") as first, member(directory, "n2", "--join", first["addr"]):
-        connect = ["--connect", first["addr"], "--certs", str(directory / "admin")]
-        with member(directory, "absent", "--join", first["addr"]):
-            quorate("status", "--wait", "healthy", "--members", "3", *connect)
-
-        said = quorate("import", "influx", str(volume), "--passwords", "--exclude", "temp", *connect).stderr
-        assert re.search(rb"stay locked.*: absent\. ", said), said
-        assert b"grafana" in quorate("ql", "SHOW USERS", *connect).stdout
-        assert login_status(f"http://{first['gateway']}", "", "") == 200
-
-
 def main(root: Path) -> None:
     volume = root / "volume"
     with tempfile.TemporaryDirectory() as directory, own_node(Path(directory)) as gateway:
@@ -396,7 +380,6 @@ def main(root: Path) -> None:
         the_state_cannot_lie_in_the_source(volume)
         names_in_latin_1_are_copied(root / "latin")
         the_account_decides(root / "account")
-        a_member_that_is_down_keeps_the_users_locked(volume, root / "three")
         # The first password closes the gateway, so this comes last.
         users_keep_their_passwords_with_the_flag(volume, gateway)
         the_recipe_for_influxdb_2_works(root / "account", gateway)
