@@ -31,11 +31,22 @@ pub struct Logins {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-struct ComparableLogin {
-    is_admin: bool,
+pub(crate) struct ComparableLogin {
+    pub(crate) is_admin: bool,
     grants: BTreeMap<String, Access>,
     /// `None` if InfluxDB reveals no hash, or has one of an unknown form.
     salt: Option<[u8; 16]>,
+}
+
+impl ComparableLogin {
+    pub(crate) fn access(&self, database: &str) -> Access {
+        self.grants.get(database).copied().unwrap_or(Access::NONE)
+    }
+
+    /// Whether the password is the one of this hash.
+    pub(crate) fn has_hash(&self, hash: &str) -> bool {
+        self.salt == passwords::salt(hash)
+    }
 }
 
 impl Logins {
@@ -79,6 +90,10 @@ impl Logins {
 
     pub(crate) fn has(&self, name: &str) -> bool {
         self.users.contains_key(name)
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&ComparableLogin> {
+        self.users.get(name)
     }
 
     /// Whether InfluxDB lacks this user, who has come from an import. `imported` names such users,
@@ -148,6 +163,17 @@ impl Logins {
         admins
     }
 
+    /// Adds the earlier grants on databases that InfluxDB has dropped. Quorate still has both, so
+    /// such a grant counts as revoked only once InfluxDB has the database again.
+    pub fn keep_vanished_grants(&mut self, earlier: &Self) {
+        for (name, login) in &mut self.users {
+            let Some(earlier) = earlier.users.get(name) else { continue };
+            let mut vanished = earlier.grants.clone();
+            vanished.retain(|database, _| !self.databases.contains(database));
+            login.grants.extend(vanished);
+        }
+    }
+
     /// Makes these users as they are in `later`, which may have dropped them.
     pub fn take_from(&mut self, later: &Self, names: &[String]) {
         for name in names {
@@ -174,7 +200,7 @@ impl Logins {
         self.databases.iter().any(|name| {
             let database = databases.iter().find(|database| database.name == *name);
             let ours = database.map_or(Access::NONE, |database| user.rights.access(database.id));
-            ours != login.grants.get(name).copied().unwrap_or(Access::NONE)
+            ours != login.access(name)
         })
     }
 }

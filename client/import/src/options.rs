@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, fmt, path::PathBuf, sync::Arc};
 use quorate_client::Env;
 use quorate_influxql::mixed_types::MixedTypes;
 
-use crate::{error::Error, span::TimeSpan};
+use crate::{error::Error, logins::Logins, span::TimeSpan};
 
 /// The database of InfluxDB's own statistics.
 pub(crate) const INTERNAL_DATABASE: &str = "_internal";
@@ -66,6 +66,7 @@ pub struct ImportOptions {
     pub(crate) keeps_passwords: bool,
     pub(crate) replaced_users: Vec<String>,
     pub(crate) imported_users: Vec<String>,
+    pub(crate) earlier_logins: Option<Logins>,
     pub(crate) is_first_start: bool,
     pub(crate) jobs: usize,
     pub(crate) env: Env,
@@ -87,6 +88,7 @@ impl Default for ImportOptions {
             keeps_passwords: false,
             replaced_users: Vec::new(),
             imported_users: Vec::new(),
+            earlier_logins: None,
             is_first_start: false,
             jobs: 4,
             env: Env::system(),
@@ -193,6 +195,14 @@ impl ImportOptions {
     #[doc(hidden)]
     pub fn imported_users(mut self, names: Vec<String>) -> Self {
         self.imported_users = names;
+        self
+    }
+
+    /// Gives the logins that InfluxDB had at the last import. Their users then get only what
+    /// InfluxDB has changed since, and only if they are [replaced](Self::replace_users).
+    #[doc(hidden)]
+    pub fn earlier_logins(mut self, logins: Logins) -> Self {
+        self.earlier_logins = Some(logins);
         self
     }
 

@@ -5,23 +5,30 @@
 //! Invariants: a user is locked, and does not make the cluster require logins, unless an import of
 //! files was asked to keep the passwords. A user who has a password in Quorate is changed only if
 //! the options name it, so the password of any other comes after its grants. Every user whose login
-//! still differs is named. No hash appears in a message.
+//! still differs is named. No hash appears in a message. If InfluxDB's earlier logins are known,
+//! nothing that is the same in them is copied, so whoever was locked out in Quorate stays out.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use quorate_influxql::Name;
 use quorate_protocol::{
     code::Code,
     cold::ColdSort,
-    definition::{Edit, PasswordHash},
+    definition::{Edit, PasswordHash, User},
     grant::{Access, granted},
+    map::Database,
     restore::Metadata,
 };
 use tokio::task::spawn_blocking;
 
 use crate::{
-    error::Error, logins::Logins, options::Event, passwords, plan::ImportPlan,
-    source::InfluxSource, tasks::ImportContext,
+    error::Error,
+    logins::{ComparableLogin, Logins},
+    options::Event,
+    passwords,
+    plan::ImportPlan,
+    source::InfluxSource,
+    tasks::ImportContext,
 };
 
 const FIRST_PASSWORD: &str = "--passwords sets the first passwords of this cluster, so all senders \
@@ -35,6 +42,8 @@ pub(crate) struct InfluxUsers {
     pub(crate) copied: Vec<ImportedUser>,
     /// All of them, for the comparison with the cluster.
     logins: Logins,
+    /// The databases that have another name in InfluxDB.
+    renamed: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -49,6 +58,49 @@ pub(crate) struct ImportedUser {
     is_replaced: bool,
     /// The hash of the password that the user keeps.
     hash: Option<RedactedHash>,
+    /// The login that InfluxDB had at the last import, if that is known.
+    earlier: Option<ComparableLogin>,
+}
+
+impl ImportedUser {
+    /// Whether the user is an admin after it has replaced `present`.
+    fn is_admin_after(&self, present: &User) -> bool {
+        let was_admin = present.rights.admin;
+        if self.earlier.as_ref().is_none_or(|earlier| earlier.is_admin != self.admin) {
+            // An import of selected databases makes nobody an admin.
+            return self.admin || (self.is_demoted && was_admin);
+        }
+
+        // The password of an ordinary user must not become that of an admin.
+        was_admin && (self.admin || self.hash.is_none())
+    }
+
+    /// The user's access to a database after it has replaced `present`.
+    fn access_after(
+        &self,
+        present: &User,
+        name: &str,
+        is_renamed: bool,
+        databases: &[Arc<Database>],
+    ) -> Access {
+        let grant = self.grants.iter().find(|(database, _)| database == name);
+        let theirs = grant.map_or(Access::NONE, |(_, access)| *access);
+        let Some(earlier) = &self.earlier else { return theirs };
+
+        let database = databases.iter().find(|database| database.name == name);
+        let ours = database
+            .map_or(Access::NONE, |database| granted(&present.rights.databases, database.id));
+        if is_renamed {
+            // The earlier logins lack the grants on such a database, so nothing is added.
+            return Access { read: ours.read && theirs.read, write: ours.write && theirs.write };
+        }
+
+        let before = earlier.access(name);
+        Access {
+            read: if theirs.read == before.read { ours.read } else { theirs.read },
+            write: if theirs.write == before.write { ours.write } else { theirs.write },
+        }
+    }
 }
 
 /// A hash in bcrypt's text form, which `{:?}` does not show.
@@ -85,14 +137,18 @@ pub(crate) async fn read(context: &ImportContext, plan: &ImportPlan) -> Result<I
         }
 
         let is_replaced = context.options.replaced_users.contains(&listed.name);
+        let earlier = context.options.earlier_logins.as_ref();
+        let earlier = earlier.and_then(|logins| logins.get(&listed.name)).cloned();
+        let takes_password = (context.options.keeps_passwords || is_replaced)
+            && earlier.as_ref().is_none_or(|earlier| !earlier.has_hash(&listed.hash));
         users.push(ImportedUser {
             name: listed.name,
             admin: listed.is_admin && takes_all,
             is_demoted: listed.is_admin && !takes_all,
             grants,
             is_replaced,
-            hash: (context.options.keeps_passwords || is_replaced)
-                .then_some(RedactedHash(listed.hash)),
+            hash: takes_password.then_some(RedactedHash(listed.hash)),
+            earlier,
         });
     }
 
@@ -101,7 +157,9 @@ pub(crate) async fn read(context: &ImportContext, plan: &ImportPlan) -> Result<I
     if users.iter().any(|user| user.hash.is_some()) {
         check_passwords(context, &users).await?;
     }
-    Ok(InfluxUsers { copied: users, logins })
+    let renamed = plan.schemas.iter().filter(|schema| schema.source != schema.name);
+    let renamed = renamed.map(|schema| schema.name.clone()).collect();
+    Ok(InfluxUsers { copied: users, logins, renamed })
 }
 
 /// Refuses to replace a user whom InfluxDB neither has nor has dropped.
@@ -166,6 +224,9 @@ pub(crate) async fn warn_of_differences(
     let remedy = match context.source {
         InfluxSource::Server(_) => {
             "Use GRANT, REVOKE or DROP USER in 'quorate ql' to follow InfluxDB"
+        }
+        InfluxSource::Files(_) if context.options.earlier_logins.is_some() => {
+            "--replace-user NAME takes only what InfluxDB has changed since the last import"
         }
         InfluxSource::Files(_) => {
             "Add --replace-user NAME for each user who should get InfluxDB's password and grants, \
@@ -255,32 +316,42 @@ async fn replace(context: &ImportContext, users: &InfluxUsers, name: &str) -> Re
 
     let cluster = export_metadata(context).await?;
     let mut known = cluster.definitions.iter().filter_map(|definition| definition.as_user());
-    let present = known.find(|present| present.rights.name == name).map(|present| &present.rights);
+    let present = known.find(|present| present.rights.name == name);
     let password = password_of(context, user, false).await?;
-    let taken = if password.is_some() { "password and grants" } else { "grants" };
+    let taken = match (&password, &user.earlier) {
+        (Some(_), None) => "password and grants",
+        (None, None) => "grants",
+        (Some(_), Some(_)) => "new password and changes of rights",
+        (None, Some(_)) => "changes of rights",
+    };
     let note = format!("the user {name:?} has InfluxDB's {taken} now");
     let Some(present) = present else {
+        if user.hash.is_none() {
+            let note = format!(
+                "the user {name:?} stays out, because Quorate has no such user, and InfluxDB has \
+                 not changed its password"
+            );
+            return apply(context, &[], &note).await;
+        }
         return apply(context, &edits(user, true, password), &note).await;
     };
 
-    // An import of selected databases makes nobody an admin, but the password of an ordinary user
-    // must not become that of one.
-    let admin = user.admin || (user.is_demoted && present.admin);
+    let admin = user.is_admin_after(present);
     let mut all = Vec::new();
-    if let Some(password) = password {
+    if password.is_some() || user.hash.is_none() {
         // Neither password is ever an admin's unless it was one before.
-        if present.admin && !admin {
+        if present.rights.admin && !admin {
             all.push(Edit::SetAdmin { name: own(), admin });
         }
-        all.push(Edit::SetPassword { name: own(), password });
-        if admin && !present.admin {
+        all.extend(password.map(|password| Edit::SetPassword { name: own(), password }));
+        if admin && !present.rights.admin {
             all.push(Edit::SetAdmin { name: own(), admin });
         }
     } else {
         // Only a new user can be without a password, so it needs its other grants again.
         all.extend([drop, Edit::CreateUser { name: own(), password: None, admin }]);
         for database in &cluster.databases {
-            let added = granted(&present.databases, database.id);
+            let added = granted(&present.rights.databases, database.id);
             if !added.is_none() && !users.logins.databases.contains(&database.name) {
                 let database = database.name.clone();
                 all.push(Edit::SetAccess { name: own(), database, removed: Access::NONE, added });
@@ -289,8 +360,8 @@ async fn replace(context: &ImportContext, users: &InfluxUsers, name: &str) -> Re
     }
 
     for database in users.logins.databases.iter().cloned() {
-        let grant = user.grants.iter().find(|(granted, _)| *granted == database);
-        let added = grant.map_or(Access::NONE, |(_, access)| *access);
+        let is_renamed = users.renamed.contains(&database);
+        let added = user.access_after(present, &database, is_renamed, &cluster.databases);
         all.push(Edit::SetAccess { name: own(), database, removed: Access::ALL, added });
     }
     apply(context, &all, &note).await
@@ -315,7 +386,8 @@ async fn create_missing(context: &ImportContext, users: &[ImportedUser]) -> Resu
     let known = context.retry(|| async { Ok(admin.definitions().await?) }).await?;
 
     // The first password makes the gateways require logins, so an admin must get it.
-    let mut users: Vec<_> = users.iter().filter(|user| !user.is_replaced).collect();
+    let mut users: Vec<_> =
+        users.iter().filter(|user| !user.is_replaced && user.earlier.is_none()).collect();
     users.cold_sort_by_key(|user| !user.admin);
 
     let mut locked = Vec::new();

@@ -195,7 +195,59 @@ class FirstImport(unittest.TestCase):
             host.refuses(f"curl -fsS -u {login} 'localhost:8086/query?q=SHOW+DATABASES'", "401")
         self.assertEqual(ask(host, "SHOW GRANTS FOR sender", "admin:new"), [["home", "READ"]])
         users = [name for name, _ in ask(host, "SHOW USERS", "added:new")]
-        self.assertCountEqual(users, ["added", "admin", "sender", "own", "same", "out"])
+        self.assertCountEqual(users, ["added", "admin", "sender", "own", "same"])
+
+    def test_whoever_was_locked_out_in_quorate_stays_out_when_influxdb_changes_other_rights(self) -> None:
+        host = self.host
+
+        def in_influxdb(*statements: str) -> None:
+            influxd = start_influxd(host)
+            for statement in statements:
+                ask(host, statement)
+            stop(influxd)
+
+        def grants(name: str) -> dict[object, object]:
+            return {database: access for database, access in ask(host, f"SHOW GRANTS FOR {name}") if access != "NO PRIVILEGES"}
+
+        names = ["bob", "eve", "ann"]
+        in_influxdb(
+            *[f"CREATE DATABASE {database}" for database in "xy"],
+            *[f"CREATE USER {name} WITH PASSWORD 'old'" for name in [*names, "both"]],
+            *[f"GRANT READ ON {database} TO {name}" for database in ["home", "x", "y"] for name in names],
+            "GRANT ALL PRIVILEGES TO ann",
+        )
+        process = self.serve()
+        for statement in ["SET PASSWORD FOR bob = 'new'", "DROP USER eve", "DROP USER both", "REVOKE ALL PRIVILEGES FROM ann"]:
+            ask(host, statement)
+        ask(host, "REVOKE READ ON home FROM ann")
+        stop(process)
+
+        in_influxdb("DROP DATABASE x")
+        stop(self.serve())
+
+        in_influxdb(
+            *[f"REVOKE READ ON y FROM {name}" for name in names],
+            "CREATE DATABASE x",
+            "GRANT ALL ON home TO ann",
+            "SET PASSWORD FOR ann = 'new'",
+            "DROP USER both",
+        )
+        arguments = import_of(refusal(host))
+        for _ in range(2):
+            host.run(f"quorate {arguments}")
+        process = self.serve()
+        for name in names:
+            host.refuses(f"curl -fsS -u {name}:old 'localhost:8086/query?q=SHOW+DATABASES'", "401")
+        self.assertEqual(ask(host, "SELECT v FROM aaa", "bob:new"), [[1, 1]])
+        self.assertEqual(ask(host, "SHOW DATABASES", "ann:new"), [["home"]])
+        self.assertEqual([grants("bob"), grants("ann")], [{"home": "READ"}, {"home": "WRITE"}])
+        self.assertCountEqual(ask(host, "SHOW USERS"), [["admin", True], ["sender", False], ["bob", False], ["ann", False]])
+        stop(process)
+
+        in_influxdb("DELETE FROM power", "SET PASSWORD FOR bob = 'newer'")
+        self.assertIn("repeat InfluxDB's deletions", refusal(host))
+        host.run("rm -r volume/data volume/wal")
+        self.assertRegex(refusal(host), r'"bob".*SET PASSWORD')
 
     def test_only_new_points_stop_a_start_and_a_skip_accepts_one_change(self) -> None:
         host = self.host

@@ -150,8 +150,8 @@ pub(crate) struct ContainerArgs {
     /// Serve nothing, but import the points that InfluxDB has got since the first start, and exit
     #[arg(long, conflicts_with = "health_check")]
     import_newer: bool,
-    /// Also give this user InfluxDB's password and grants, or drop it if InfluxDB has; may be
-    /// repeated
+    /// Also take what InfluxDB has changed of this user's password and grants, or drop it if
+    /// InfluxDB has; may be repeated
     #[arg(long, value_name = "NAME", requires = "import_newer")]
     replace_user: Vec<String>,
     /// Flags of InfluxDB's server that were left out

@@ -53,6 +53,8 @@ pub(super) struct MeantimeScope {
     pub(super) replaced_users: Vec<String>,
     /// The users that InfluxDB had before.
     pub(super) imported_users: Vec<String>,
+    /// The logins that were last imported or skipped.
+    pub(super) logins: Logins,
 }
 
 /// How InfluxDB's shards differ from those in the ledger.

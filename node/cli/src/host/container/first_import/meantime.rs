@@ -88,7 +88,9 @@ impl PresentFiles {
         let mut changes = Vec::new();
         if let Some(first_ns) = self.first_new_ns() {
             let first = format_time(first_ns);
-            changes.push(format!("it has new points, whose times are {first} or later"));
+            changes.push(format!(
+                "it has new or deleted points, and no new one is older than {first}"
+            ));
         }
         if let Some(why) = self.doubt(ledger) {
             changes.push(format!("it may have new points, but {why}"));
@@ -203,11 +205,20 @@ impl FirstImport {
                 .help(
                     "the import also brings back points of those times that you have deleted only \
                      in Quorate",
-                );
+                )
+                .help("it deletes no points, so repeat InfluxDB's deletions in Quorate");
         }
-        fail.help(format!(
+
+        fail = fail.help(format!(
             "to go on without them, set {SKIP_VARIABLE}={}, which accepts only this one change",
             present.id()
+        ));
+        if users.is_empty() {
+            return fail;
+        }
+        fail.help(format!(
+            "the old logins of {users:?} then still work, so run SET PASSWORD for them in 'quorate \
+             ql' at once, or the REVOKE or DROP USER that InfluxDB has got"
         ))
     }
 
@@ -221,24 +232,22 @@ impl FirstImport {
             Ok(shards) => shards,
             Err(why) => PresentShards::Unread { why, needs_root: false },
         };
-        if let PresentShards::Read { files, .. } = &shards {
-            let meta_digest = files.meta_digest;
-            let logins = files.logins.clone();
-            return Some(PresentFiles { meta_digest, logins, shards });
-        }
+        let (meta_digest, mut logins) = match &shards {
+            PresentShards::Read { files, .. } => (files.meta_digest, files.logins.clone()),
+            // InfluxDB lets every user read `meta.db`.
+            _ => match self.directories.paths.read_meta() {
+                Ok(meta) => (self.directories.meta_digest(), Logins::of_files(&meta)),
+                Err(error) => {
+                    tell(&format!("note: InfluxDB's files were not checked for changes: {error}"));
+                    return None;
+                }
+            },
+        };
 
-        // InfluxDB lets every user read `meta.db`.
-        match self.directories.paths.read_meta() {
-            Ok(meta) => Some(PresentFiles {
-                meta_digest: self.directories.meta_digest(),
-                logins: Logins::of_files(&meta),
-                shards,
-            }),
-            Err(error) => {
-                tell(&format!("note: InfluxDB's files were not checked for changes: {error}"));
-                None
-            }
+        if let Some(earlier) = self.ledger.as_ref().and_then(|ledger| ledger.logins.as_ref()) {
+            logins.keep_vanished_grants(earlier);
         }
+        Some(PresentFiles { meta_digest, logins, shards })
     }
 
     /// The error is a clause that says why not even root could read them.
@@ -284,12 +293,14 @@ impl FirstImport {
             return Ok(());
         }
 
+        // Without a record of the logins, none counts as changed, which opens nothing.
         let mut logins = ledger.logins.clone().unwrap_or_else(|| present.logins.clone());
         let now_ns = i64::try_from(env.clock.wall_ns()).unwrap_or(i64::MAX);
         let scope = MeantimeScope {
             from_ns: present.first_new_ns().unwrap_or(now_ns),
             replaced_users: replaced_users.to_vec(),
             imported_users: ledger.users.iter().chain(logins.names()).cloned().collect(),
+            logins: logins.clone(),
         };
         let outcome = self.copy_meantime(scope, record, config, env).await?;
 
@@ -325,7 +336,8 @@ impl FirstImport {
 
         match &present.shards {
             PresentShards::Read { .. } => Ok(present),
-            PresentShards::Removed => Err(refuse("its directories data and wal are gone")),
+            PresentShards::Removed => Err(refuse("its directories data and wal are gone")
+                .help("start the service, which says how to go on without them")),
             PresentShards::Unread { why, needs_root: true } => {
                 Err(refuse(why).help("run the container with '--user 0'"))
             }

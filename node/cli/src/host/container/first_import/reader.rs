@@ -248,10 +248,12 @@ async fn import(
             ));
             options.first_start(true).passwords(true)
         }
-        // Only the named users get passwords, so a user who was dropped in Quorate stays out.
-        Some(MeantimeScope { from_ns, replaced_users, imported_users }) => {
-            options.from(from_ns).replace_users(replaced_users).imported_users(imported_users)
-        }
+        // Only InfluxDB's changes are copied, so whoever was locked out in Quorate stays out.
+        Some(MeantimeScope { from_ns, replaced_users, imported_users, logins }) => options
+            .from(from_ns)
+            .replace_users(replaced_users)
+            .imported_users(imported_users)
+            .earlier_logins(logins),
     };
 
     let client = Client::builder().local_node(LocalNode::on_host(node, host.setting("advertise")));
