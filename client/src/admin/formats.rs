@@ -20,7 +20,7 @@ impl Admin<'_> {
     /// [image](super::ImageDownload::format). It asks `node`, or else any member.
     ///
     /// # Errors
-    /// [`Code::Unsupported`] if the node must be upgraded first.
+    /// [`Code::Unsupported`](crate::error::Code::Unsupported) if the node must be upgraded first.
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
