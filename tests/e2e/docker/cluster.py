@@ -111,7 +111,8 @@ def faults(machine: Machine) -> str:
 
         for fault, cure, others in [
             (f"kill {n1}", f"start {n1}", [1, 2]),
-            (f"pause {n2}", f"unpause {n2}", [0, 2]),
+            # The engine hangs for good if `docker pause` freezes a health check that is just starting.
+            (f"kill --signal STOP {n2}", f"kill --signal CONT {n2}", [0, 2]),
             (f"network disconnect {network} {n3}", f"network connect --alias n3 {network} {n3}", [0, 1]),
         ]:
             machine.run(f"docker {fault}")
