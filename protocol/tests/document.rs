@@ -68,6 +68,7 @@ fn types() -> Types {
     types.add::<DiskVitals>();
     types.add::<Notice>();
     types.add::<MemoryUse>();
+    types.add::<OpenGateway>();
     types.add::<ShardState>();
     types.add::<HintInfo>();
     types.add::<MarkInfo>();

@@ -144,7 +144,9 @@ fn no_row_replaces_another_one_except_in_a_continuous_query() {
             "sum(v) INTO t FROM b, c",
         ] {
             let said = scene.values(&format!("SELECT {select}")).await.unwrap_err();
-            assert!(said.contains("would lose values") && said.contains("GROUP BY *"), "{said}");
+            let has_two_sources = select.contains("FROM a, b") || select.contains("FROM b, c");
+            let advice = if has_two_sources { "INTO :MEASUREMENT" } else { "GROUP BY *" };
+            assert!(said.contains("would lose values") && said.contains(advice), "{said}");
         }
         assert_eq!(scene.values("SELECT * FROM t").await.unwrap(), "");
 

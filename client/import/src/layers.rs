@@ -9,7 +9,7 @@ mod check;
 #[rustfmt::skip]
 const ORDER: &[&str] = &[
     "fuzzing", "import",
-    "recompute", "switch", "queries", "users", "logins", "passwords", "gateway_check", "listeners",
+    "recompute", "switch", "queries", "users",  "gateway_check", "listeners",
     "transfer", "account",
     "copy", "compare", "groups",
     "precedence", "bundle", "rows", "filling",
@@ -19,7 +19,7 @@ const ORDER: &[&str] = &[
     "extent", "columns", "reader",
     "tasks",
     "source", "files", "influx", "state", "checkpoints",
-    "options", "report", "error", "names", "quoting", "ids", "span",
+    "options", "logins", "passwords", "report", "error", "names", "quoting", "ids", "span",
 ];
 
 #[test]

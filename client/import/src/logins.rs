@@ -17,7 +17,7 @@ use quorate_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{options::INTERNAL_DATABASE, passwords};
+use crate::{names::INTERNAL_DATABASE, passwords};
 
 /// The users of an InfluxDB, without their passwords.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]

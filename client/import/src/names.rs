@@ -10,6 +10,9 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use quorate_protocol::{name, restore::RESTORING};
 
+/// The database of InfluxDB's own statistics.
+pub(crate) const INTERNAL_DATABASE: &str = "_internal";
+
 /// The length in bytes to which an overlong name of a database or policy is cut. It leaves room for
 /// a suffix that makes the name unique.
 const TRUNCATED_NAME_BYTES: usize = name::MAX_BYTES - 8;

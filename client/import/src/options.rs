@@ -7,10 +7,7 @@ use std::{collections::BTreeSet, fmt, path::PathBuf, sync::Arc};
 use quorate_client::Env;
 use quorate_influxql::mixed_types::MixedTypes;
 
-use crate::{error::Error, logins::Logins, span::TimeSpan};
-
-/// The database of InfluxDB's own statistics.
-pub(crate) const INTERNAL_DATABASE: &str = "_internal";
+use crate::{error::Error, logins::Logins, names::INTERNAL_DATABASE, span::TimeSpan};
 
 /// A phase of an import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,7 +24,7 @@ pub(super) fn spawn_tasks(services: &Arc<NodeServices>) {
     let NodeServices { cx, shards, handoff, marks, replicas, membership, repairs, .. } =
         &**services;
     cx.spawn(tasks::follow_map(Arc::clone(cx)));
-    shards.allow_format(crate::shard::FORMAT);
+
     cx.spawn(ask_members(Arc::clone(services)));
     cx.spawn(stale_directory::keep_saved(Arc::clone(membership)));
     cx.spawn(tasks::directory::watch(
