@@ -97,9 +97,11 @@ impl SpoolReplay {
         let core = sender.core();
         let store = &sender.store;
         loop {
+            // Only a read that begins after the closing is sure to see the writer's last records.
+            let is_closing = store.closing.is_cancelled();
             self.send_more().await;
             let is_idle = self.in_flight.is_empty();
-            if is_idle && store.closing.is_cancelled() {
+            if is_idle && is_closing {
                 return self.keep_refused().await;
             }
             if self.open.is_empty() {
