@@ -1,9 +1,9 @@
 //! The walks of [`crate::steps`]: their sizes, their data, and the requests that are measured at
 //! each size.
 //!
-//! `docs/internals/thresholds.md` lists the thresholds that each walk crosses. A walk takes every
-//! step between its ends, so it also crosses the thresholds that depend on memory or on the lengths
-//! of names.
+//! `benches/growth/README.md` says whose thresholds each walk crosses. A walk takes every step
+//! between its ends, so it also crosses the thresholds that depend on memory or on the lengths of
+//! names.
 //!
 //! Invariants: a size is at most a tenth above the one before, or one above it. Every read says how
 //! many rows its answer must have, so that no case is fast because it did nothing.

@@ -7,7 +7,7 @@
 //! fault the cluster becomes healthy and all replicas become equal, without a command. A node that
 //! has lost data counts as lost until it has been compared, and no other node fails while it runs.
 //! A seed decides the faults, but not the timing of the processes. Odd seeds have three nodes and
-//! even seeds five. `docs/internals/random-tests.md` has the commands.
+//! even seeds five. `tests/random_faults/README.md` has the commands.
 
 mod growing;
 mod priorities;

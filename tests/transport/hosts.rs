@@ -1,8 +1,8 @@
 //! Three nodes on three hosts, and a client on a fourth, over networks that fail as networks do.
 //!
 //! Under every fault two of three nodes can be written to, so no write may fail; after it is healed
-//! everything acknowledged is on every replica, and the replicas are equal. What it cost is printed
-//! as a row of the table in the README.
+//! everything acknowledged is on every replica, and the replicas are equal. Each fault prints its
+//! slowest write, and the time until the replicas were equal.
 
 use std::{cell::Cell, collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -6,6 +6,9 @@
 //! neighbours from only some of their points. A lagging sender also delivers points of earlier
 //! windows to Quorate, which InfluxDB would have counted with `RESAMPLE`.
 //!
+//! If the last raw points were deleted in InfluxDB, the import notices that only if InfluxDB has
+//! results for later windows, and Quorate has no point for those. It then copies all results.
+//!
 //! Invariants: a result is held back only until a query has computed its window. The values are
 //! then copied wherever the cluster has none, because another writer may use the same field. Only
 //! rows that a query chooses itself are left out.

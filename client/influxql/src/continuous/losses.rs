@@ -2,6 +2,11 @@
 //! deleted. The write rule in `rule` needs both facts. They come from the cluster's deletion
 //! records, and from the query's history, which covers *unrecorded* losses such as expiry.
 //!
+//! The engine does not report which value `fill(previous, 30d)` has repeated. So if points were
+//! lost within the look-back, the run is first executed with a shorter look-back that stops at the
+//! loss. Its results cannot depend on the loss, and only the other results are checked against the
+//! whole look-back.
+//!
 //! Invariants: a deletion affects only the windows that had ended when it was made. When points
 //! expire within the look-back of `fill(previous, 30d)`, only the results that were written before
 //! the expiry are affected.

@@ -3,6 +3,16 @@
 //! one, to speed up a backfill? And may the look-back be *cut* short, so that a result does not
 //! depend on points that the source has lost?
 //!
+//! A result normally depends on the source back to the value that it repeats. It depends on the
+//! whole look-back where a lost series or field could change it unnoticed:
+//!
+//! - The query joins the groups of a subquery that looks back, has `SLIMIT`, or has several sources
+//!   for one target.
+//! - It filters, fills or transforms the rows of a subquery that looks back with several calls, or
+//!   limits the rows of several transformations.
+//! - It looks back twice, or over a subquery that fills, limits or transforms.
+//! - A subquery has a condition on time, or windows that do not fit into the outer ones.
+//!
 //! Invariant: the analysis is conservative, so in doubt it allows neither. The tests in
 //! `continuous/stride/engine_tests.rs` check both against the engine.
 

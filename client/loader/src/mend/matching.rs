@@ -5,6 +5,20 @@
 //!
 //! The unit is a query's window, so that no value counts under both its old and its new name.
 //!
+//! These cases do not follow from the rule at once:
+//!
+//! - A window stays if its source gives a result that is not stored, or if its query fails or reads
+//!   its own results.
+//! - A `max` or `mean` may match although its source has lost points. It is then computed from the
+//!   remaining points.
+//! - A total that includes a moved series is affected from the first moved value to the last,
+//!   because the deletion records cover those times.
+//! - A window whose source has results that stay is computed again, and named as possibly wrong. If
+//!   that would add a result, which would have only a part of the window, it stays.
+//! - If a new result does not fit the type of its field, the run only saves it, so that no field
+//!   has two units. The conversion of that field computes it again, or takes the saved result where
+//!   the points are gone.
+//!
 //! Invariant: the plans of all queries are made, and are durable, before the first change.
 
 use std::{collections::BTreeSet, sync::Arc};

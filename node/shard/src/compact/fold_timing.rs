@@ -4,6 +4,10 @@
 //! A fold costs CPU time for each series and writes many pages, however few rows it stores. So a
 //! shard collects rows for [`LONG_TICKS`], unless waiting has a cost of its own.
 //!
+//! Waiting has such a cost at the end of a large load, because the first read would pay for the
+//! fold. It also has one after a list of all measurements has decoded the fresh batches, because a
+//! dashboard will ask again, and near the limit on series, which fresh series do not count towards.
+//!
 //! Invariant: an unfolded record keeps all later records in the journal, so a wait is long only
 //! while the whole node gets little data.
 

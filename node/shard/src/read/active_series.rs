@@ -7,6 +7,9 @@
 //! than that step will. A read of a small measurement, or of series that all have rows, therefore
 //! never pays for the other series of its runs.
 //!
+//! The cost of a read thus follows the size of the runs in its range. It rises after a large merge,
+//! until the range has left that run.
+//!
 //! Invariant: the result has every series with a row in those times in the runs that the shard had
 //! when the search was made. If a block is damaged or missing, or its run is replaced, there is no
 //! result. The walk then goes on, and reports the damage that it meets.
