@@ -1,10 +1,9 @@
 //! The calls that differ between operating systems. This is the crate's only unsafe code.
 
 use std::{
-    fs::{self, File, Metadata, OpenOptions},
+    fs::{File, Metadata},
     io,
     path::Path,
-    sync::atomic::{AtomicU64, Ordering},
 };
 
 /// Fills `buffer` from `offset`, so that several threads can share the file.
@@ -33,37 +32,6 @@ pub(crate) fn allocated_bytes(metadata: &Metadata) -> u64 {
     return std::os::unix::fs::MetadataExt::blocks(metadata).saturating_mul(512);
     #[cfg(not(unix))]
     return metadata.len();
-}
-
-/// Creates a file without a name for appending and reading. It vanishes when it is closed or the
-/// process is killed.
-pub(crate) fn create_unlinked(directory: &Path) -> io::Result<File> {
-    static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
-
-    let mut options = OpenOptions::new();
-    options.read(true).append(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-
-    // Such a file never has a name, but not every file system offers it.
-    #[cfg(target_os = "linux")]
-    if let Ok(file) =
-        std::os::unix::fs::OpenOptionsExt::custom_flags(&mut options.clone(), libc::O_TMPFILE)
-            .open(directory)
-    {
-        return Ok(file);
-    }
-
-    loop {
-        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
-        let path = directory.join(format!(".quorate-import-{}-{number}.tmp", std::process::id()));
-
-        match options.create_new(true).open(&path) {
-            Ok(file) => return fs::remove_file(&path).map(|()| file),
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(error),
-        }
-    }
 }
 
 /// Whether any process has the file open for writing, also one in another container. `None` means

@@ -6,7 +6,7 @@
 use std::{
     fmt,
     fs::{self, File},
-    io::{self, Write},
+    io::{self, Seek, SeekFrom, Write},
     ops::Range,
     path::{Path, PathBuf},
 };
@@ -89,10 +89,12 @@ impl ScratchFile {
             Some(file) => file,
             None => {
                 fs::create_dir_all(&self.directory)?;
-                self.file.insert(platform::create_unlinked(&self.directory)?)
+                self.file.insert(tempfile::tempfile_in(&self.directory)?)
             }
         };
 
+        // On Windows, a read moves the position.
+        file.seek(SeekFrom::Start(self.file_bytes))?;
         file.write_all(&self.tail)?;
         self.file_bytes += self.tail.len() as u64;
         self.tail.clear();

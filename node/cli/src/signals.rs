@@ -4,12 +4,12 @@
 //! process; the next caller that waits sees each of them once.
 
 use std::{
-    fs,
     future::Future,
     io::{self, Read},
     thread,
 };
 
+use procfs_core::{FromRead, process::Status};
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::oneshot,
@@ -56,10 +56,8 @@ pub(crate) fn interruption() -> Result<impl Future<Output = ()>, Fail> {
 
 /// Whether the parent of this process has told it to ignore a signal.
 fn is_ignored(kind: SignalKind) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask >> (kind.as_raw_value() - 1) & 1 == 1)
+    let status = Status::from_file("/proc/self/status");
+    status.is_ok_and(|status| status.sigign >> (kind.as_raw_value() - 1) & 1 == 1)
 }
 
 /// Waits for SIGTERM or SIGINT, or for the end of standard input.

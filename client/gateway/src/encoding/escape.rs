@@ -94,21 +94,8 @@ pub(crate) fn labels(mut tags: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(Vec<u8>, Vec<u8>
 
 /// Undoes [`encode`]. A percent sign without two hexadecimal digits stays, because a line can carry
 /// any text.
-fn decode(mut text: &[u8]) -> Vec<u8> {
-    let mut decoded = Vec::with_capacity(text.len());
-    while let Some((&first, rest)) = text.split_first() {
-        let encoded = rest.split_first_chunk().filter(|_| first == b'%');
-        let encoded = encoded.and_then(|(digits, rest)| Some((hex(digits)?, rest)));
-        let (byte, rest) = encoded.unwrap_or((first, rest));
-        decoded.push(byte);
-        text = rest;
-    }
-    decoded
-}
-
-fn hex(digits: &[u8; 2]) -> Option<u8> {
-    let [high, low] = digits.map(|digit| char::from(digit).to_digit(16));
-    u8::try_from(high? * 16 + low?).ok()
+fn decode(text: &[u8]) -> Vec<u8> {
+    percent_encoding::percent_decode(text).collect()
 }
 
 #[cfg(test)]

@@ -6,6 +6,8 @@
 
 use std::borrow::Cow;
 
+use bytesize::ByteSize;
+use console::{Alignment, measure_text_width, pad_str, truncate_str};
 pub use quorate_status::words::{count, counted, first_few, grouped};
 
 /// The width that every terminal is assumed to have.
@@ -54,7 +56,8 @@ impl Table {
 
     fn widths(&self) -> Vec<usize> {
         let width = |column: usize| {
-            self.rows.iter().filter_map(|row| row.get(column)).map(|c| c.chars().count()).max()
+            let cells = self.rows.iter().filter_map(|row| row.get(column));
+            cells.map(|cell| measure_text_width(cell)).max()
         };
         (0..self.right.len()).map(|column| width(column).unwrap_or(0)).collect()
     }
@@ -77,11 +80,8 @@ impl Table {
                 if !line.is_empty() {
                     line.push_str("  ");
                 }
-                let cell = cut(cell, *width);
-                let gap = " ".repeat(width - cell.chars().count());
-                let (before, after) = if *right { (gap, cell) } else { (cell, gap) };
-                line.push_str(&before);
-                line.push_str(&after);
+                let alignment = if *right { Alignment::Right } else { Alignment::Left };
+                line.push_str(&pad_str(&cut(cell, *width), *width, alignment, None));
             }
             out.push_str(line.trim_end());
             out.push('\n');
@@ -120,23 +120,18 @@ fn replace_controls<'t>(text: &'t str, kept: &[char], escape: fn(char) -> String
     text.chars().map(show).collect::<String>().into()
 }
 
-/// Shortens the text to `width` characters, and marks a cut with an ellipsis.
+/// Shortens the text to `width` columns, and marks a cut with an ellipsis.
 pub fn cut(text: &str, width: usize) -> String {
-    if text.chars().count() <= width {
-        return text.to_owned();
-    }
-    let mut cut: String = text.chars().take(width.saturating_sub(1)).collect();
-    cut.push('…');
-    cut
+    truncate_str(text, width, "…").into_owned()
 }
 
-/// Words packed into lines of at most [`WIDTH`] characters, each behind `indent`.
+/// Words packed into lines of at most [`WIDTH`] columns, each behind `indent`.
 pub fn pack(words: impl IntoIterator<Item = String>, indent: &str) -> String {
     let mut out = String::new();
     let mut line = String::new();
     for word in words {
         let word = printable(&word);
-        let longer = line.chars().count() + 2 + word.chars().count() > WIDTH;
+        let longer = measure_text_width(&line) + 2 + measure_text_width(&word) > WIDTH;
         if line.is_empty() || longer {
             if !line.is_empty() {
                 out.push_str(&line);
@@ -157,14 +152,7 @@ pub fn pack(words: impl IntoIterator<Item = String>, indent: &str) -> String {
 
 /// A number of bytes, in the largest unit in which it is at least 1.
 pub fn bytes(count: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut unit = 0;
-    let mut value = count as f64;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{count} B") } else { format!("{value:.1} {}", UNITS[unit]) }
+    ByteSize(count).display().iec().to_string()
 }
 
 /// Rounds a number to `digits` decimal places.
@@ -189,6 +177,14 @@ mod tests {
         assert!(lines[1].ends_with('…'));
         assert_eq!(lines[1].chars().count(), WIDTH);
         assert_eq!(lines[2], "a longer name      1");
+    }
+
+    #[test]
+    fn wide_characters_take_two_columns() {
+        let mut table = Table::new(&["city", ">n"]).with_max_width(13);
+        table.row(["東京", "1"]);
+        table.row(["東京都千代田区", "2"]);
+        assert_eq!(table.render(), "city        n\n東京        1\n東京都千…   2\n");
     }
 
     #[test]

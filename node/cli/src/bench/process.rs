@@ -5,24 +5,21 @@
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
+use procfs_core::{
+    FromRead,
+    process::{Stat, Status},
+};
+
 /// Processor time of a process so far, in seconds, its threads included.
 pub(super) fn cpu_seconds(pid: u32) -> Option<f64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in brackets may contain anything.
-    let (_, rest) = text.rsplit_once(')')?;
-    let mut fields = rest.split_ascii_whitespace().skip(11);
-    let user = fields.next()?;
-    let system = fields.next()?;
-    let ticks = user.parse::<f64>().ok()? + system.parse::<f64>().ok()?;
-    Some(ticks / rustix::param::clock_ticks_per_second() as f64)
+    let stat = Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
+    Some((stat.utime + stat.stime) as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
 /// The anonymous resident memory of a process, in MB. Mapped files do not count.
 pub(super) fn rss_anon_mb(pid: u32) -> Option<f64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-    let kib: f64 = line.split_ascii_whitespace().next()?.parse().ok()?;
-    Some(kib * 1024.0 / 1e6)
+    let kib = Status::from_file(format!("/proc/{pid}/status")).ok()?.rssanon?;
+    Some(kib as f64 * 1024.0 / 1e6)
 }
 
 /// The disk space that a directory takes, in bytes. Files that vanish during the scan do not count.

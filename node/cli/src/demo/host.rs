@@ -1,32 +1,42 @@
 //! Live metrics of this host as points: CPUs, memory, disks, network interfaces, load.
 //!
-//! Invariant: pure functions parse what the kernel reports, and skip what they do not understand.
-//! All points of a sample have the same time. A system without `/proc` gets a generated load
-//! instead.
+//! Invariants: a file of `/proc` that cannot be read gives no points. All points of a sample have
+//! the same time. A system without `/proc` gets a generated load instead.
 
-use std::{collections::HashMap, f64::consts::TAU, fs, io};
+use std::{f64::consts::TAU, fs, io};
 
 use bytes::Bytes;
+use procfs_core::{
+    CpuTime, DiskStats, ExplicitSystemInfo, FromRead, FromReadSI, KernelStats, LoadAverage,
+    Meminfo, net::InterfaceDeviceStatus,
+};
 use quorate_protocol::point::{Point, PointBuilder, PointError};
 
-use crate::platform::HAS_HOST_METRICS;
+use crate::{platform::HAS_HOST_METRICS, table::round};
 
 /// What the demo calls the source of these points.
 pub(super) const SOURCE: &str = if HAS_HOST_METRICS { "this machine" } else { "a model host" };
 
 /// Ticks of one CPU since boot, in the order of `/proc/stat`.
-type CpuTicks = [i64; 8];
+type CpuTicks = [u64; 8];
 const CPU_TICK_NAMES: [&str; 8] =
     ["user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal"];
 /// Positions of the ticks in which a CPU did nothing.
 const IDLE_TICK_INDEXES: [usize; 2] = [3, 4];
 /// Sectors of `/proc/diskstats` are of this size, whatever the disk's are.
-const SECTOR_BYTES: i64 = 512;
+const SECTOR_BYTES: u64 = 512;
+/// The parser of `/proc/stat` asks for these only to convert ticks, which the demo does not do.
+const UNUSED_SYSTEM_INFO: ExplicitSystemInfo = ExplicitSystemInfo {
+    boot_time_secs: 0,
+    ticks_per_second: 1,
+    page_size: 1,
+    is_little_endian: true,
+};
 
 /// Samples this host; remembers the last ticks of each CPU for its usage in between.
 pub(super) struct HostMetricsSampler {
     name: Bytes,
-    last: HashMap<String, CpuTicks>,
+    last: Vec<CpuTicks>,
 }
 
 impl HostMetricsSampler {
@@ -39,12 +49,12 @@ impl HostMetricsSampler {
         };
         let name = name.trim();
         let name = if name.is_empty() { "localhost" } else { name };
-        Ok(Self { name: Bytes::copy_from_slice(name.as_bytes()), last: HashMap::new() })
+        Ok(Self { name: Bytes::copy_from_slice(name.as_bytes()), last: Vec::new() })
     }
 
     /// All metrics of this host, as points at `now_ns`.
     pub(super) fn sample(&mut self, now_ns: i64) -> io::Result<Vec<Point>> {
-        let points = if HAS_HOST_METRICS { self.read_kernel()? } else { self.generate(now_ns) };
+        let points = if HAS_HOST_METRICS { self.read_kernel() } else { self.generate(now_ns) };
         let points: Result<Vec<Point>, PointError> =
             points.into_iter().map(|point| point.at(now_ns)).collect();
         points.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
@@ -60,40 +70,90 @@ impl HostMetricsSampler {
         vec![point]
     }
 
-    fn read_kernel(&mut self) -> io::Result<Vec<PointBuilder>> {
-        let read = |name: &str| fs::read_to_string(format!("/proc/{name}"));
-        let mut points = Vec::new();
+    fn read_kernel(&mut self) -> Vec<PointBuilder> {
+        let mut points = self.cpus();
+        points.extend(self.memory());
+        points.extend(self.disks());
+        points.extend(self.interfaces());
+        points.extend(self.load());
+        points
+    }
 
-        for (cpu, ticks) in parse_cpu_ticks(&read("stat")?) {
-            let mut point = self.start("host_cpu").tag("cpu", &cpu);
-            for (name, count) in CPU_TICK_NAMES.iter().zip(ticks) {
-                point = point.field(name, count);
-            }
-            if let Some(percent) = self.last.get(&cpu).and_then(|last| usage(last, &ticks)) {
+    fn cpus(&mut self) -> Vec<PointBuilder> {
+        let stats = KernelStats::from_file("/proc/stat", &UNUSED_SYSTEM_INFO);
+        let now: Vec<_> = stats.iter().flat_map(|stats| &stats.cpu_time).map(ticks).collect();
+
+        let mut points = Vec::new();
+        for (number, ticks) in now.iter().enumerate() {
+            let point = self.start("host_cpu").tag("cpu", format!("cpu{number}"));
+            let mut point = with(point, CPU_TICK_NAMES.into_iter().zip(*ticks));
+            if let Some(percent) = self.last.get(number).and_then(|last| usage(last, ticks)) {
                 point = point.field("usage_percent", percent);
             }
-            self.last.insert(cpu, ticks);
             points.push(point);
         }
+        self.last = now;
+        points
+    }
 
-        let memory = memory(&read("meminfo")?);
-        points.push(with(self.start("host_memory"), memory));
-        for (disk, counts) in parse_diskstats(&read("diskstats")?) {
-            points.push(with(self.start("host_disk").tag("disk", disk), counts));
-        }
-        for (interface, counts) in parse_net_dev(&read("net/dev")?) {
-            points.push(with(self.start("host_net").tag("interface", interface), counts));
-        }
+    fn memory(&self) -> Option<PointBuilder> {
+        let memory = Meminfo::from_file("/proc/meminfo").ok()?;
+        let bytes = [
+            ("total", memory.mem_total),
+            ("free", memory.mem_free),
+            ("available", memory.mem_available?),
+            ("buffers", memory.buffers),
+            ("cached", memory.cached),
+            ("dirty", memory.dirty),
+        ];
+        Some(with(self.start("host_memory"), bytes))
+    }
 
-        if let Some((averages, running, tasks)) = load(&read("loadavg")?) {
-            let mut point = self.start("host_load");
-            for (name, average) in ["load1", "load5", "load15"].into_iter().zip(averages) {
-                point = point.field(name, average);
-            }
-            points.push(point.field("running", running).field("tasks", tasks));
-        }
+    /// The disks and partitions that have been used, without RAM disks and loop devices.
+    fn disks(&self) -> Vec<PointBuilder> {
+        let Ok(DiskStats(mut disks)) = DiskStats::from_file("/proc/diskstats") else {
+            return Vec::new();
+        };
+        disks.retain(|disk| disk.reads + disk.writes > 0);
+        disks.retain(|disk| !disk.name.starts_with("ram") && !disk.name.starts_with("loop"));
 
-        Ok(points)
+        let points = disks.iter().map(|disk| {
+            let counts = [
+                ("reads", disk.reads),
+                ("read_bytes", disk.sectors_read * SECTOR_BYTES),
+                ("writes", disk.writes),
+                ("written_bytes", disk.sectors_written * SECTOR_BYTES),
+                ("io_ms", disk.time_in_progress),
+            ];
+            with(self.start("host_disk").tag("disk", &disk.name), counts)
+        });
+        points.collect()
+    }
+
+    fn interfaces(&self) -> Vec<PointBuilder> {
+        let status = InterfaceDeviceStatus::from_file("/proc/net/dev");
+        let points = status.iter().flat_map(|status| status.0.values()).map(|interface| {
+            let counts = [
+                ("received_bytes", interface.recv_bytes),
+                ("received_packets", interface.recv_packets),
+                ("receive_errors", interface.recv_errs),
+                ("sent_bytes", interface.sent_bytes),
+                ("sent_packets", interface.sent_packets),
+                ("send_errors", interface.sent_errs),
+            ];
+            with(self.start("host_net").tag("interface", &interface.name), counts)
+        });
+        points.collect()
+    }
+
+    fn load(&self) -> Option<PointBuilder> {
+        let load = LoadAverage::from_file("/proc/loadavg").ok()?;
+        let mut point = self.start("host_load");
+        for (name, average) in [("load1", load.one), ("load5", load.five), ("load15", load.fifteen)]
+        {
+            point = point.field(name, round(average.into(), 2));
+        }
+        Some(with(point, [("running", load.cur.into()), ("tasks", load.max.into())]))
     }
 
     fn start(&self, measurement: &str) -> PointBuilder {
@@ -101,113 +161,30 @@ impl HostMetricsSampler {
     }
 }
 
-fn with(mut point: PointBuilder, fields: Vec<(&'static str, i64)>) -> PointBuilder {
+/// Adds counters as integer fields.
+fn with(
+    mut point: PointBuilder,
+    fields: impl IntoIterator<Item = (&'static str, u64)>,
+) -> PointBuilder {
     for (name, value) in fields {
-        point = point.field(name, value);
+        point = point.field(name, value.cast_signed());
     }
     point
 }
 
-/// `/proc/stat`: each CPU with its ticks, without the line of all together.
-fn parse_cpu_ticks(text: &str) -> Vec<(String, CpuTicks)> {
-    let cpu = |line: &str| {
-        let mut words = line.split_ascii_whitespace();
-        let name = words.next()?;
-        if name == "cpu" || !name.starts_with("cpu") {
-            return None;
-        }
-        let mut ticks = [0; 8];
-        for slot in &mut ticks {
-            *slot = words.next()?.parse().ok()?;
-        }
-        Some((name.to_owned(), ticks))
-    };
-    text.lines().filter_map(cpu).collect()
+fn ticks(cpu: &CpuTime) -> CpuTicks {
+    let [iowait, irq, softirq, steal] =
+        [cpu.iowait, cpu.irq, cpu.softirq, cpu.steal].map(Option::unwrap_or_default);
+    [cpu.user, cpu.nice, cpu.system, cpu.idle, iowait, irq, softirq, steal]
 }
 
 /// Percent of the time between two samples in which a CPU was busy.
 fn usage(before: &CpuTicks, now: &CpuTicks) -> Option<f64> {
-    let spent: i64 = now.iter().zip(before).map(|(now, before)| now - before).sum();
-    let idle: i64 = IDLE_TICK_INDEXES.iter().map(|at| now[*at] - before[*at]).sum();
+    // The count of `iowait` can fall.
+    let elapsed = |at: usize| now[at].saturating_sub(before[at]);
+    let spent: u64 = (0..now.len()).map(elapsed).sum();
+    let idle: u64 = IDLE_TICK_INDEXES.map(elapsed).iter().sum();
     (spent > 0).then(|| 100.0 * (spent - idle) as f64 / spent as f64)
-}
-
-/// `/proc/meminfo`, in bytes.
-fn memory(text: &str) -> Vec<(&'static str, i64)> {
-    const REPORTED_FIELDS: [(&str, &str); 6] = [
-        ("MemTotal", "total"),
-        ("MemFree", "free"),
-        ("MemAvailable", "available"),
-        ("Buffers", "buffers"),
-        ("Cached", "cached"),
-        ("Dirty", "dirty"),
-    ];
-    let entry = |line: &str| {
-        let (name, rest) = line.split_once(':')?;
-        let (_, field) = REPORTED_FIELDS.iter().find(|(wanted, _)| *wanted == name)?;
-        let kib: i64 = rest.split_ascii_whitespace().next()?.parse().ok()?;
-        Some((*field, kib.checked_mul(1024)?))
-    };
-    text.lines().filter_map(entry).collect()
-}
-
-/// `/proc/diskstats`: disks and partitions that have been used; no RAM disks, no loop devices.
-fn parse_diskstats(text: &str) -> Vec<(&str, Vec<(&'static str, i64)>)> {
-    let disk = |line| {
-        let words: Vec<&str> = str::split_ascii_whitespace(line).collect();
-        let name = *words.get(2)?;
-        if name.starts_with("ram") || name.starts_with("loop") {
-            return None;
-        }
-        let number = |at: usize| words.get(at)?.parse::<i64>().ok();
-        let reads = number(3)?;
-        let writes = number(7)?;
-        if reads + writes == 0 {
-            return None;
-        }
-        Some((
-            name,
-            vec![
-                ("reads", reads),
-                ("read_bytes", number(5)?.checked_mul(SECTOR_BYTES)?),
-                ("writes", writes),
-                ("written_bytes", number(9)?.checked_mul(SECTOR_BYTES)?),
-                ("io_ms", number(12)?),
-            ],
-        ))
-    };
-    text.lines().filter_map(disk).collect()
-}
-
-/// `/proc/net/dev`: interfaces and what went through them.
-fn parse_net_dev(text: &str) -> Vec<(&str, Vec<(&'static str, i64)>)> {
-    const REPORTED_FIELDS: [(usize, &str); 6] = [
-        (0, "received_bytes"),
-        (1, "received_packets"),
-        (2, "receive_errors"),
-        (8, "sent_bytes"),
-        (9, "sent_packets"),
-        (10, "send_errors"),
-    ];
-    let interface = |line| {
-        let (name, counts) = str::split_once(line, ':')?;
-        let counts: Vec<i64> =
-            counts.split_ascii_whitespace().map_while(|n| n.parse().ok()).collect();
-        let fields = REPORTED_FIELDS.iter().map(|(at, field)| Some((*field, *counts.get(*at)?)));
-        Some((name.trim(), fields.collect::<Option<Vec<_>>>()?))
-    };
-    text.lines().filter_map(interface).collect()
-}
-
-/// `/proc/loadavg`: averages, running tasks, all tasks.
-fn load(text: &str) -> Option<([f64; 3], i64, i64)> {
-    let mut words = text.split_ascii_whitespace();
-    let mut averages = [0.0; 3];
-    for slot in &mut averages {
-        *slot = words.next()?.parse().ok()?;
-    }
-    let (running, tasks) = words.next()?.split_once('/')?;
-    Some((averages, running.parse().ok()?, tasks.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -215,57 +192,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpus_and_their_usage() {
-        let text = "cpu  10 20 30 40 0 0 0 0 0 0\ncpu0 1 2 3 4 5 6 7 8 9 10\ncpu1 1 2\nintr 5 0\n";
-        let found = parse_cpu_ticks(text);
-        assert_eq!(found, [("cpu0".to_owned(), [1, 2, 3, 4, 5, 6, 7, 8])]);
+    fn usage_is_the_share_of_ticks_that_are_not_idle() {
         let later = [4, 2, 3, 5, 5, 6, 7, 8];
-        assert_eq!(usage(&found[0].1, &later), Some(75.0));
+        assert_eq!(usage(&[1, 2, 3, 4, 5, 6, 7, 8], &later), Some(75.0));
         assert_eq!(usage(&later, &later), None);
-    }
-
-    #[test]
-    fn memory_in_bytes() {
-        let text = "MemTotal:        8 kB\nMemFree:         2 kB\nHugePages_Total:       0\nCached: x kB\n";
-        assert_eq!(memory(text), [("total", 8192), ("free", 2048)]);
-    }
-
-    #[test]
-    fn disks_that_are_used() {
-        let text = "   7  0 loop0 1 0 0 0 1 0 0 0 0 0 0\n 254  0 vda 10 1 80 5 20 2 160 7 0 9 12 0 0\n \
-                    254 16 vdb 0 0 0 0 0 0 0 0 0 0 0\n";
-        let expected = vec![
-            ("reads", 10),
-            ("read_bytes", 80 * 512),
-            ("writes", 20),
-            ("written_bytes", 160 * 512),
-            ("io_ms", 9),
-        ];
-        assert_eq!(parse_diskstats(text), [("vda", expected)]);
-    }
-
-    #[test]
-    fn interfaces_and_load() {
-        let text = "Inter-|   Receive          |  Transmit\n face |bytes packets errs\n    \
-                    lo: 10 2 0 0 0 0 0 0 30 4 1 0 0 0 0 0\n";
-        let expected = vec![
-            ("received_bytes", 10),
-            ("received_packets", 2),
-            ("receive_errors", 0),
-            ("sent_bytes", 30),
-            ("sent_packets", 4),
-            ("send_errors", 1),
-        ];
-        assert_eq!(parse_net_dev(text), [("lo", expected)]);
-        assert_eq!(load("0.51 0.94 1.19 2/91 12944\n"), Some(([0.51, 0.94, 1.19], 2, 91)));
-        assert_eq!(load("?"), None);
     }
 
     #[test]
     fn this_host_can_be_read() {
         let mut host = HostMetricsSampler::new().unwrap();
         let points = host.sample(5).unwrap();
-        assert!(points.iter().any(|point| point.key().starts_with(b"host_cpu,")));
+        for start in ["host_cpu,cpu=cpu0,", "host_memory,", "host_net,", "host_load,"] {
+            assert!(
+                points.iter().any(|point| point.key().starts_with(start.as_bytes())),
+                "{start}"
+            );
+        }
         assert!(points.iter().all(|point| point.time() == 5 && !point.fields().is_empty()));
     }
 }

@@ -7,7 +7,7 @@
 //! quotes stay on one line, even if that line is too wide. A further line of a description is
 //! indented more than any name, so that scripts can tell the two apart.
 
-use clap::builder::StyledStr;
+use console::measure_text_width;
 use quorate_protocol::shell::unbreakable_pieces;
 
 /// Clap's indent for a description that stands below its name.
@@ -60,11 +60,6 @@ pub(super) fn wrap(help: &str, width: usize) -> String {
     out.text
 }
 
-/// The number of columns that a text takes, without its escape sequences.
-fn display_width(text: &str) -> usize {
-    StyledStr::from(text.to_owned()).to_string().chars().count()
-}
-
 /// Whether this is a heading of clap. Only these lines begin with a style.
 fn is_heading(line: &str) -> bool {
     line.starts_with('\x1b')
@@ -104,9 +99,9 @@ impl WrappedText {
     fn push_hanging(&mut self, head: &str, text: &str) {
         let mut line = head.to_owned();
         for (index, piece) in unbreakable_pieces(text).enumerate() {
-            if index > 0 && display_width(&line) + 1 + display_width(piece) > self.width {
+            if index > 0 && measure_text_width(&line) + 1 + measure_text_width(piece) > self.width {
                 self.push_unbroken(&line);
-                line = " ".repeat(display_width(head));
+                line = " ".repeat(measure_text_width(head));
             } else if index > 0 {
                 line.push(' ');
             }
@@ -127,7 +122,7 @@ impl WrappedText {
     fn example_or_row(&mut self, line: &str) {
         match split_columns(line) {
             Some((command, explanation))
-                if command.contains(" quorate ") && display_width(line) > self.width =>
+                if command.contains(" quorate ") && measure_text_width(line) > self.width =>
             {
                 self.push_unbroken(command);
                 self.push_hanging(&" ".repeat(EXPLANATION_INDENT), explanation);
@@ -149,7 +144,7 @@ impl WrappedText {
         let Some((name, description)) = split_columns(line) else {
             return self.push_unbroken(line);
         };
-        let column = display_width(name);
+        let column = measure_text_width(name);
         if column > BELOW_NAME_INDENT && column + MIN_DESCRIPTION_WIDTH > self.width {
             self.push_unbroken(name);
             self.push_hanging(&" ".repeat(BELOW_NAME_INDENT), description);

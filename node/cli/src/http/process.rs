@@ -7,6 +7,7 @@
 
 use std::fs;
 
+use procfs_core::{FromRead, process::Stat};
 use rustix::{
     param::{clock_ticks_per_second, page_size},
     process::{Resource, getrlimit},
@@ -16,16 +17,16 @@ use crate::platform::boot_time;
 
 /// The metrics of this process, in the text format of Prometheus.
 pub(super) fn page() -> String {
-    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The second field is the name, in brackets, and may contain anything.
-    let behind_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-    // By its number in proc(5).
-    let field = |number: usize| behind_name.split_whitespace().nth(number - 3)?.parse::<f64>().ok();
+    let stat = Stat::from_file("/proc/self/stat").ok();
+    let field = |of: fn(&Stat) -> u64| stat.as_ref().map(|stat| of(stat) as f64);
 
-    let ticks = clock_ticks_per_second() as f64;
-    let cpu = field(14).zip(field(15)).map(|(user, system)| (user + system) / ticks);
-    let started = field(22).zip(boot_time()).map(|(since_boot, boot)| boot + since_boot / ticks);
-    let resident = field(24).map(|pages| pages * page_size() as f64);
+    let seconds = |ticks: f64| ticks / clock_ticks_per_second() as f64;
+    let cpu = field(|stat| stat.utime + stat.stime).map(seconds);
+    let since_boot = field(|stat| stat.starttime).map(seconds);
+    let started = boot_time().zip(since_boot).map(|(boot, since_boot)| boot + since_boot);
+    let resident = field(|stat| stat.rss * page_size() as u64);
+    let mapped = field(|stat| stat.vsize);
+    let threads = field(|stat| stat.num_threads as u64);
     let open = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
     let most = getrlimit(Resource::Nofile).current.map(|files| files as f64);
 
@@ -40,8 +41,8 @@ pub(super) fn page() -> String {
             "When the process started, in seconds since 1970.",
             started,
         ),
-        ("threads", "gauge", "Threads of the process.", field(20)),
-        ("virtual_memory_bytes", "gauge", "Address space, mapped files included.", field(23)),
+        ("threads", "gauge", "Threads of the process.", threads),
+        ("virtual_memory_bytes", "gauge", "Address space, mapped files included.", mapped),
     ];
 
     let lines = metrics.into_iter().filter_map(|(name, kind, help, value)| {

@@ -184,7 +184,7 @@ impl ConfigFilePrinter {
             text(&mut out, meaning);
             let example =
                 || EXAMPLES.iter().find(|(of, _)| of == full).map_or("", |(_, value)| value);
-            let value = value.map_or_else(|| example().to_owned(), literal);
+            let value = value.map_or_else(|| example().to_owned(), Value::to_string);
             let _ = writeln!(out, "{}{name} = {value}", if is_set { "" } else { "#" });
         }
         out
@@ -196,32 +196,6 @@ fn value_at<'t>(all: &'t Table, name: &str) -> Option<&'t Value> {
     match name.split_once('.') {
         Some((table, inner)) => value_at(all.get(table)?.as_table()?, inner),
         None => all.get(name),
-    }
-}
-
-/// A value as TOML has it. Settings are numbers, words, switches and lists.
-fn literal(value: &Value) -> String {
-    match value {
-        Value::String(text) => {
-            let mut quoted = String::from("\"");
-            for sign in text.chars() {
-                match sign {
-                    '"' | '\\' => quoted.extend(['\\', sign]),
-                    sign if sign.is_control() => {
-                        let _ = write!(quoted, "\\u{:04x}", u32::from(sign));
-                    }
-                    sign => quoted.push(sign),
-                }
-            }
-            quoted + "\""
-        }
-        Value::Integer(number) => number.to_string(),
-        Value::Float(number) => format!("{number:?}"),
-        Value::Boolean(switch) => switch.to_string(),
-        Value::Array(list) => {
-            format!("[{}]", list.iter().map(literal).collect::<Vec<_>>().join(", "))
-        }
-        Value::Datetime(_) | Value::Table(_) => String::new(),
     }
 }
 

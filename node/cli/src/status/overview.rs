@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 
 use anstyle::Style;
+use console::measure_text_width;
 use quorate_protocol::{map::Node, shell};
 use quorate_status::{PolicyTotals, Severity, Snapshot, problems};
 
@@ -111,7 +112,7 @@ pub(super) fn overview(status: &Snapshot, size: ScreenSize) -> Vec<StyledLine> {
         if rows > 1 {
             // A redraw clears only the first row of a line, so spaces overwrite the rest of its
             // last row.
-            text += &" ".repeat((rows * size.columns).saturating_sub(text.chars().count()));
+            text += &" ".repeat((rows * size.columns).saturating_sub(measure_text_width(&text)));
         }
         Some((style, text))
     });
@@ -123,7 +124,7 @@ pub(super) fn overview(status: &Snapshot, size: ScreenSize) -> Vec<StyledLine> {
 fn rows_of_line(text: &str, columns: usize) -> usize {
     let is_command = text.trim_start().starts_with("quorate ")
         || shell::unbreakable_pieces(text).next().is_some_and(|piece| piece.contains(' '));
-    if is_command { text.chars().count().div_ceil(columns.max(1)) } else { 1 }
+    if is_command { measure_text_width(text).div_ceil(columns.max(1)) } else { 1 }
 }
 
 fn rows(lines: &[StyledLine], columns: usize) -> usize {

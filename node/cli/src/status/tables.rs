@@ -173,7 +173,7 @@ pub(super) fn wrap(text: &str, width: usize) -> String {
     let mut out = String::from(" ");
     let mut column = 1;
     for word in shell::unbreakable_pieces(text) {
-        let length = word.chars().count();
+        let length = console::measure_text_width(word);
         if column + 1 + length > width && column > 4 {
             out.push_str("\n   ");
             column = 3;

@@ -6,9 +6,10 @@
 //! Invariants: a part that fits into a table by itself is shown in one. The header is repeated only
 //! where the columns change. Fewer than [`WAITING_ROWS`] rows are kept from one part to the next.
 
-use std::{collections::BTreeMap, fmt::Write as _, mem::take};
+use std::{collections::BTreeMap, mem::take};
 
 use bytes::Bytes;
+use console::{Alignment, measure_text_width, pad_str};
 use quorate_protocol::batch::Column;
 
 use super::{format::plain, zone::Zone};
@@ -80,10 +81,9 @@ impl SeriesTableLayout {
 
     fn write_row(&self, text: &mut String, cells: impl Iterator<Item = impl AsRef<str>>) {
         for ((field, width), cell) in self.widths.iter().zip(cells) {
-            let _ = match field {
-                None => write!(text, "{:width$}", cell.as_ref()),
-                Some(_) => write!(text, "  {:>width$}", cell.as_ref()),
-            };
+            let (gap, alignment) =
+                if field.is_some() { ("  ", Alignment::Right) } else { ("", Alignment::Left) };
+            text.extend([gap, &pad_str(cell.as_ref(), *width, alignment, None)]);
         }
         text.truncate(text.trim_end().len());
         text.push('\n');
@@ -104,14 +104,14 @@ fn in_columns(part: &Series, zone: Zone) -> Option<(ByColumn<usize>, ByColumn<St
     let mut columns = ByColumn::new();
     for column in [None].into_iter().chain(part.columns.iter().map(Some)) {
         let field = column.map(|column| column.name.clone());
-        let mut width = heading(field.as_ref()).chars().count();
+        let mut width = measure_text_width(&heading(field.as_ref()));
         let mut cells = String::new();
         for (row, time) in part.times.iter().enumerate() {
             let value = |column: &Column| column.get(row).map(plain).unwrap_or_default();
             let cell = column.map_or_else(|| zone.format(*time), value);
             // A printable cell has no line break.
             let cell = printable(&cell);
-            width = width.max(cell.chars().count());
+            width = width.max(measure_text_width(&cell));
             cells.extend([&cell, "\n"]);
         }
         if widths.insert(field.clone(), width).is_some() || !fits(&widths) {

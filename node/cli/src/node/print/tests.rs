@@ -166,7 +166,7 @@ fn without_default(meaning: &str, default: &str) -> String {
 fn page_table(settings: &[&(String, String)], defaults: &Table) -> String {
     let mut table = "\n| setting | default | meaning |\n|---|---|---|\n".to_owned();
     for (name, meaning) in settings {
-        let default = value_at(defaults, name).map(|value| format!("`{}`", literal(value)));
+        let default = value_at(defaults, name).map(|value| format!("`{value}`"));
         // The page on memory has these sizes, together with the machine that they are for.
         let is_derived = meaning.contains("derived from `memory`");
         let default = if is_derived { Some("derived".to_owned()) } else { default };
