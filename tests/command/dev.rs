@@ -408,7 +408,7 @@ fn a_terminal_gets_one_screen_in_colour_unless_no_color_is_set() {
         let error = on_terminal("quorate schema missing", 1).await;
         assert!(error.contains("\x1b[31mquorate:\x1b[0m"), "{error:?}");
         let piped = on_terminal("NO_COLOR=1 quorate status | cat", 0).await;
-        assert!(piped.contains("leader n1\r\n") && piped.contains("\ndb6 "), "{piped}");
+        assert!(piped.contains("leader n1: ") && piped.contains("\ndb6 "), "{piped}");
         dev.interrupt().await;
     });
 }

@@ -189,7 +189,8 @@ fn what_does_not_stop_a_node_is_a_warning_in_health_in_the_metrics_and_in_status
         wait_for("one line for both nodes", TIME_LIMIT, async || {
             let text = cluster.quorate(&["status"]).await.stdout;
             let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-            let parts = ["n1, n2: ", "free on the disk", "1 shard with 2 of the 3 copies"];
+            let parts =
+                ["n1, n2: ", "free on the disk", "policy wants for 1 shard", "needs 3 nodes"];
             if parts.iter().all(|part| words.contains(part)) { Ok(()) } else { Err(text) }
         })
         .await;

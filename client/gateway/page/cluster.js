@@ -222,7 +222,7 @@ function policyRow({ database, policy, shards, replicas, sound, behind, without_
 /** @param {Status} status */
 function queueRows({ nodes, queues }) {
   const name = (/** @type {number} */ wanted) => nodes.find(({ id }) => id === wanted)?.name ?? `id ${wanted}`;
-  // A node up to 0.1.7 reports only how many hints were ever put into quarantine.
+  // Until a node has counted a quarantine, it reports only how many hints were ever put there.
   const open = queues
     .map((queue) => ({ ...queue, quarantined: queue.in_quarantine ?? queue.quarantined }))
     .filter(({ pending, quarantined }) => pending || quarantined)

@@ -2,8 +2,7 @@
 //! address when the senders switch.
 //!
 //! Invariant: a source is refused only if it identifies itself as the target cluster. A gateway
-//! names its cluster only to an admin, and a gateway of 0.1.5 never does, so any other gateway
-//! causes only a warning.
+//! names its cluster only to an admin, so any other gateway causes only a warning.
 
 use serde_json::Value;
 

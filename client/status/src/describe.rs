@@ -101,7 +101,7 @@ fn shard(status: &Snapshot, place: &ShardPlace<'_>) -> Value {
 
     let replicas: Vec<Value> = status.replicas.healths(place.shard).map(replica).collect();
     let (_, quorum) = status.replicas.sound(place.shard);
-    // The released meaning of the key `sound` includes replicas that are behind.
+    // The key `sound` also counts replicas that are behind.
     let usable = status.replicas.healths(place.shard).filter(|(_, health)| health.is_usable());
 
     json!({

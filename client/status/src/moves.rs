@@ -6,7 +6,7 @@
 
 use quorate_protocol::{
     id::NodeId,
-    map::{ClusterMap, MoveReason, MoveStep},
+    map::{ClusterMap, MoveReason, MoveStep, ShardPlace},
     message::{MovePlan, NodeForecast, PlannedMove},
     shell,
 };
@@ -49,28 +49,40 @@ impl Snapshot {
     /// on healthy nodes.
     pub fn unreplicated(&self) -> Vec<String> {
         let map = &self.survey.map;
-        let moves = self.moves.iter().flat_map(|plan| &plan.moves);
-        let making = moves.filter(|planned| planned.reason == MoveReason::LostCopy).count();
+        let making = self.copies_in_the_making();
         let short = || map.shards().filter(|place| place.policy.missing_copies(place.shard) > 0);
 
         let mut all = Vec::new();
         if making > 0 {
             all.push(format!("{} still to be made", count(making, "copy is", "copies are")));
         } else if let Some(first) = short().next() {
-            let database = &first.database.name;
-            let policy = &first.policy.name;
-            let wanted = first.policy.replication;
-            let remedy = if map.active_nodes().count() < wanted as usize {
-                format!("{database}.{policy} needs {wanted} nodes")
-            } else {
-                let options = format!("--replication {wanted} --existing");
-                let arguments = shell::arguments(&[database, policy], &options);
-                format!("'quorate rp alter {arguments}' adds them")
-            };
+            let remedy = self.remedy_for_copies(&first);
             let shards = count(short().count(), "shard has", "shards have");
             all.push(format!("{shards} fewer copies than the policy wants ({remedy})"));
         }
         [self.with_obstacles(all), self.complaints()].concat()
+    }
+
+    /// The number of missing copies that the leader plans to make.
+    pub(crate) fn copies_in_the_making(&self) -> usize {
+        let moves = self.moves.iter().flat_map(|plan| &plan.moves);
+        moves.filter(|planned| planned.reason == MoveReason::LostCopy).count()
+    }
+
+    /// How a shard gets its missing copies, if no move makes them.
+    pub(crate) fn remedy_for_copies(&self, place: &ShardPlace<'_>) -> String {
+        let database = &place.database.name;
+        let policy = &place.policy.name;
+        let wanted = place.policy.replication;
+        if self.survey.map.active_nodes().count() < wanted as usize {
+            return format!(
+                "{database}.{policy} needs {wanted} nodes, which 'quorate invite' and 'quorate join' add"
+            );
+        }
+
+        let options = format!("--replication {wanted} --existing");
+        let arguments = shell::arguments(&[database, policy], &options);
+        format!("'quorate rp alter {arguments}' adds them")
     }
 
     /// Appends the reasons why shard moves are blocked to the messages in `waiting`. Adds nothing

@@ -58,9 +58,7 @@ pub fn problems(status: &Snapshot) -> Vec<(Severity, String)> {
     errors.extend(unusable_replicas(status));
 
     let mut warnings: Vec<String> = other.into_iter().map(|(text, _)| text).collect();
-    warnings.extend(shards_where(status, |place| status.missing_copies(place) > 0).map(|shards| {
-        format!("fewer copies than the policy wants for {shards}; see 'quorate shard ls'")
-    }));
+    warnings.extend(missing_copies(status));
     warnings.extend(status.moves.iter().flat_map(|plan| plan.obstacles.iter().cloned()));
     warnings.extend(hint_problems(status));
     warnings.extend(replicas_behind(status));
@@ -90,6 +88,20 @@ fn failed_nodes(status: &Snapshot) -> impl Iterator<Item = String> {
         };
         Some(format!("{} {fault}", survey.name(*id)))
     })
+}
+
+/// Shards with fewer copies than their policy wants, and the remedy for the first of them.
+fn missing_copies(status: &Snapshot) -> Option<String> {
+    let is_short = |place: &ShardPlace<'_>| status.missing_copies(place) > 0;
+    let first = status.survey.map.shards().find(is_short)?;
+    let shards = shards_where(status, is_short)?;
+    let remedy = match status.copies_in_the_making() {
+        0 => status.remedy_for_copies(&first),
+        _ => "'quorate node-ctl moves' shows how they are made".to_owned(),
+    };
+    Some(format!(
+        "fewer copies than the policy wants for {shards}; {remedy}; see 'quorate shard ls'"
+    ))
 }
 
 /// Replicas that cannot be used although their node is up.

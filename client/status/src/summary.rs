@@ -1,8 +1,7 @@
 //! Summarises a snapshot of the cluster for `quorate status`: the totals of each retention policy,
 //! the nodes' notices (their health warnings), and the queues of undelivered hints.
 //!
-//! Invariant: scripts parse these sentences in the output of `quorate status`, so the facts that
-//! they begin with keep their released wording.
+//! Invariant: a replica that a policy wants is counted even if it is missing.
 
 use std::collections::BTreeMap;
 
@@ -40,13 +39,6 @@ pub struct PolicyTotals {
 }
 
 impl Snapshot {
-    /// The text of each notice, prefixed with the names of the nodes that report it, and whether it
-    /// stops some of their work. Notices of missing copies are left out, because the shards show
-    /// those.
-    pub fn notices(&self) -> Vec<(String, bool)> {
-        self.notices_where(|_| true)
-    }
-
     /// The texts of the notices that ask nothing of an operator, and other notes. They are not
     /// among the problems.
     #[doc(hidden)]
@@ -79,8 +71,8 @@ impl Snapshot {
         notes
     }
 
-    /// Like `notices`, for the wanted notices only. Nodes that report the same text share one
-    /// entry.
+    /// The text of each wanted notice, prefixed with the names of the nodes that report it, and
+    /// whether it stops some of their work.
     pub(crate) fn notices_where(&self, is_wanted: fn(&Notice) -> bool) -> Vec<(String, bool)> {
         let mut by_text: BTreeMap<&str, (Vec<String>, bool)> = BTreeMap::new();
         for (node, notices) in &self.survey.notices {
@@ -118,7 +110,7 @@ impl Snapshot {
 
     /// Copies that a shard lacks and its policy wants. A cluster that has always had a single node
     /// lacks none.
-    pub fn missing_copies(&self, place: &ShardPlace<'_>) -> usize {
+    pub(crate) fn missing_copies(&self, place: &ShardPlace<'_>) -> usize {
         let is_alone = self.survey.map.nodes.len() < 2;
         if is_alone { 0 } else { place.policy.missing_copies(place.shard) }
     }
@@ -146,7 +138,7 @@ impl Snapshot {
     }
 
     /// Counts the replicas that are neither sound nor known to be behind, if there are any.
-    pub fn uncompared_line(&self) -> Option<String> {
+    pub(crate) fn uncompared_line(&self) -> Option<String> {
         let replicas = self.uncompared().count();
         let text = count(replicas, "replica", "replicas");
         (replicas > 0).then(|| {

@@ -1,13 +1,11 @@
 //! `quorate status`: shows nodes, leader, shards and hint queues as they are right now.
 //!
 //! One reachable node is enough, because it asks all others. A `Snapshot` holds the answers. It is
-//! printed as an `overview` on a terminal, as a plain `report` into a pipe, or as JSON. `wait` and
-//! `watch` ask repeatedly.
+//! printed as an `overview`, or as JSON. `wait` and `watch` ask repeatedly.
 //!
-//! Invariant: the plain report and the JSON keep the form in which they were released.
+//! Invariant: only a terminal gets an overview that leaves something out.
 
 mod overview;
-mod report;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -32,15 +30,15 @@ use super::{
 const EXAMPLES: &str = "\
 Examples:
   quorate status
-  quorate status --all | less                    every database, shard and queue
+  quorate status --all                           every database, shard and queue
   quorate status --wait healthy --members 3      after starting three nodes
   quorate status --wait replicated --timeout 6h  after adding nodes, before stopping one
   quorate status --wait drained                  after a drain, or to wait for hints
   quorate status --watch --every 500ms
   quorate status --json | jq .hints.pending
 
-On a terminal, problems come first and the output fits on one screen. In a pipe, the
-output is a plain report that lists all databases.
+Problems come first. On a terminal, the output fits on one screen. A pipe or a file
+gets everything, as with --all. Programs should read --json.
 
 One node in --connect is enough: it asks all others, and if it is cut off from them,
 another node is asked too.
@@ -85,8 +83,7 @@ add keys. While a node is down, values that only the node itself knows are null.
                 use
               lag: log_index of the leader - applied_index of the node
               certificate_expires_s: when its certificate expires (s since 1970)
-              notices: what the node has to report; null if its version cannot
-                say.
+              notices: what the node has to report
               stops: whether the node cannot do some of its work because of it
               information: whether it asks nothing of an operator
   joining     names of nodes that are joining the cluster
@@ -121,10 +118,9 @@ add keys. While a node is down, values that only the node itself knows are null.
               holder, target: ids of the node that keeps the hints and of their
                 target
               bytes: size on disk
-              pending_bytes: size of the pending hints; null if the holder
-                cannot say
-              in_quarantine: hints that are in quarantine now, or null likewise;
-                quarantined counts all that were ever put there
+              pending_bytes: size of the pending hints
+              in_quarantine: hints that are in quarantine now, or null until they
+                are counted; quarantined counts all that were ever put there
               oldest_ns: when the oldest pending hint arrived (ns since 1970); 0
                 if none";
 
@@ -198,14 +194,12 @@ fn show(status: &Snapshot, args: &StatusArgs, out: &mut Output) -> Result<(), Fa
 
 /// The status in the form that suits the flags and standard output.
 fn text(status: &Snapshot, args: &StatusArgs, out: &Output) -> String {
-    if !args.all && !stdout().is_terminal() {
-        return report::report(status);
-    }
     // A terminal that does not report its size counts as 24 lines of 80 columns.
     let screen = console::Term::stdout().size_checked();
     let (lines, columns): (usize, usize) =
         screen.map_or((24, WIDTH), |(rows, cols)| (rows.into(), cols.into()));
-    let lines = (!args.all).then_some(lines.saturating_sub(RESERVED_LINES).max(1));
+    let fits_screen = !args.all && stdout().is_terminal();
+    let lines = fits_screen.then_some(lines.saturating_sub(RESERVED_LINES).max(1));
     let lines = overview(status, ScreenSize { lines, columns }).into_iter();
     lines.map(|(style, line)| out.paint(style, &line) + "\n").collect()
 }

@@ -21,7 +21,7 @@ pub(super) async fn run(connect: ConnectFlags, env: Env) -> Result<(), Fail> {
             NodeState::Removed => "removed",
             NodeState::NonVoter => "non-voter",
         };
-        // Scripts compare the released value in JSON, so it differs from the table's word.
+        // The JSON has the same values as that of `status`.
         let (state, json_state) = match (node.state, answer) {
             (NodeState::Removed, _) => ("", ""),
             (_, Some(_)) => ("up", "alive"),

@@ -1,4 +1,4 @@
-//! The status for a terminal: problems first, and then as many details as the screen has room for.
+//! The status as text: problems first, and then as many details as the screen has room for.
 //!
 //! Invariants: with a limit on lines, the overview fits into the given size. Each list begins with
 //! its worst entries, and says how many it leaves out. Problems get their room before any table

@@ -1,8 +1,6 @@
-//! The tables and lines that both text forms of the status share: the plain report and the
-//! overview.
+//! The tables and lines of which the overview consists.
 //!
-//! Invariant: scripts read the plain report, so its columns, states and totals stay as they were
-//! released.
+//! Invariant: while a node is down, no line makes a claim about all nodes.
 
 use quorate_certs::validity::Validity;
 use quorate_memory::format_size;
@@ -74,12 +72,12 @@ pub(super) fn queue_table(status: &Snapshot, queues: &[(NodeId, &QueueStatus)]) 
 pub(super) fn protocol_line(status: &Snapshot) -> Option<String> {
     let survey = &status.survey;
     let mut speakers = std::collections::BTreeMap::<_, Vec<_>>::new();
-    for node in survey.minors.keys() {
-        speakers.entry(survey.protocol(*node)?).or_default().push(survey.name(*node));
+    for (node, minor) in &survey.minors {
+        speakers.entry(*minor).or_default().push(survey.name(*node));
     }
-    let with_names = |(protocol, names): (&String, &Vec<String>)| match speakers.len() {
-        1 => protocol.clone(),
-        _ => format!("{protocol} ({})", crate::table::first_few(names, 2)),
+    let with_names = |(minor, names): (&u16, &Vec<String>)| match speakers.len() {
+        1 => format!("1.{minor}"),
+        _ => format!("1.{minor} ({})", crate::table::first_few(names, 2)),
     };
     let all: Vec<_> = speakers.iter().map(with_names).collect();
     (!all.is_empty()).then(|| format!("protocol: {}", all.join(", ")))

@@ -16,7 +16,6 @@ use serde_json::Value;
 use super::{
     JSON_KEYS_HELP,
     overview::{ScreenSize, overview},
-    report::report,
 };
 use crate::table::WIDTH;
 
@@ -137,23 +136,30 @@ fn example() -> Snapshot {
     Snapshot { survey, replicas, moves: None }
 }
 
+/// The text that a pipe gets.
+fn report(status: &Snapshot) -> String {
+    screen(status, None, WIDTH).join("\n") + "\n"
+}
+
+/// That text without its line breaks and alignment.
+fn report_words(status: &Snapshot) -> String {
+    report(status).split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
 #[test]
-fn no_line_is_wider_than_a_terminal() {
+fn a_pipe_gets_every_node_shard_and_queue() {
     let text = report(&example());
-    let wide: Vec<&str> = text.lines().filter(|line| line.chars().count() > WIDTH).collect();
-    assert!(wide.is_empty(), "{wide:?} in\n{text}");
+    assert_eq!(text.lines().filter(|line| line.starts_with("  shard ")).count(), 25, "{text}");
     for part in [
-        "cluster 'production-east', leader storage-1\n",
+        "cluster 'production-east', leader storage-1: ",
         " 2  storage-2  192.168.100.2:7100  rack-12  up     follower     1  0.1.0\n",
         " 5  storage-5  192.168.100.5:7100  rack-12  down\n",
-        "  storage-5: node 5 at 192.168.100.5:7100 does not answer",
+        "  error: storage-5 is down: node 5 at 192.168.100.5:7100 does not answer",
         "telemetry  ninety_days      20      40       120       94      25          1\n",
         "  shard 2 (telemetry.ninety_days): storage-4 damaged, storage-5 down\n",
-        "  and 15 more: see 'quorate shard ls'\n",
         "storage-2  storage-4  1,000,000            0  5.0 GiB  2023-11-14T22:13:20Z\n",
-        "hints: 3,000,000 pending, 6,000,000 delivered of 9,000,000 accepted\n",
-        "note: nodes that are down may keep more hints\n",
-        "note: storage-1 acknowledges writes before fsync, which runs every 50 ms\n",
+        "hints: 3,000,000 pending, 6,000,000 delivered of 9,000,000 accepted, on nodes that are up\n",
+        "a power cut can lose the last 50 ms on storage-1, ",
         "certificates: one expires on 2027-01-16T08:00:00Z (node storage-1)\n",
     ] {
         assert!(text.contains(part), "{part:?} not in\n{text}");
@@ -198,7 +204,7 @@ fn a_replica_that_lacks_something_is_not_sound_and_the_cluster_is_healthy() {
     let text = report(&status);
     for part in [
         "telemetry  ninety_days       1       2         6        4       2          0\n",
-        "  shard 4 (telemetry.ninety_days): storage-5 behind by up to 1,000,003 other hi…\n",
+        "  shard 4 (telemetry.ninety_days): storage-5 behind by up to 1,000,003 other hints\n",
         "  shard 5 (telemetry.ninety_days): storage-1 behind by 2,001 hints, 2 marks\n",
     ] {
         assert!(text.contains(part), "{part:?} not in\n{text}");
@@ -241,20 +247,19 @@ fn what_somebody_must_act_on_is_told_whole_and_so_are_missing_copies() {
         }
     }
 
-    let text = report(&status);
-    assert!(text.lines().all(|line| line.chars().count() <= WIDTH), "{text}");
-    let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let words = report_words(&status);
     for part in [
         // Also those that are missing.
         "telemetry ninety_days 20 40 120",
         "storage-1, storage-2: clock: this is told to its end, however long it is: type 'quorate clock'",
         "storage-2: certificate: ",
-        "storage-6 is joining",
-        "telemetry.ninety_days: 40 shards with 2 of the 3 copies that the policy wants",
+        "storage-6 is still joining",
+        "fewer copies than the policy wants for 40 shards (telemetry)",
+        "'quorate rp alter telemetry ninety_days --replication 3 --existing' adds them",
     ] {
-        assert!(words.contains(part), "{part:?} not in\n{text}");
+        assert!(words.contains(part), "{part:?} not in\n{words}");
     }
-    assert!(!words.contains("quorate copies"), "{text}");
+    assert!(!words.contains("quorate copies"), "{words}");
 
     let complaints = status.complaints();
     let told = |part: &str| complaints.iter().any(|what| what.contains(part));
@@ -263,7 +268,7 @@ fn what_somebody_must_act_on_is_told_whole_and_so_are_missing_copies() {
 
     let object = describe(&status);
     assert_eq!(object["nodes"][1]["notices"][1]["stops"], true);
-    assert_eq!(object["nodes"][2]["notices"], Value::Null, "an earlier version cannot say");
+    assert_eq!(object["nodes"][2]["notices"], Value::Null);
     assert_eq!(
         (&object["shards"][0]["wanted"], &object["joining"][1]),
         (&3.into(), &"storage-6".into())
@@ -488,11 +493,11 @@ fn an_unfinished_upgrade_names_the_nodes_that_are_left() {
     let mut status = example();
     assert_eq!(status.survey.unfinished_upgrade(), None);
     status.survey.minors =
-        [(1, 4), (2, 3), (3, 4), (4, 4)].map(|(id, minor)| (NodeId(id), minor)).into();
-    let text = report(&status);
-    assert!(text.contains("protocol: 1.3 (storage-2), 1.4 (storage-1, "), "{text}");
+        [(1, 10), (2, 9), (3, 10), (4, 10)].map(|(id, minor)| (NodeId(id), minor)).into();
+    let text = report_words(&status);
+    assert!(text.contains("protocol: 1.9 (storage-2), 1.10 (storage-1, "), "{text}");
     assert!(
-        text.contains("the upgrade is unfinished") && text.contains("upgrade storage-2\n"),
+        text.contains("the upgrade is unfinished") && text.contains("upgrade storage-2 id name"),
         "{text}"
     );
     status.survey.minors.clear();

@@ -1,7 +1,7 @@
 //! `--watch`: asks for the status repeatedly.
 //!
 //! Invariant: a terminal shows one overview that is redrawn in place. Elsewhere each round prints a
-//! complete block: one line of JSON, or one report and an empty line.
+//! complete block: one line of JSON, or one overview and an empty line.
 
 use std::{
     io::{IsTerminal, stdout},

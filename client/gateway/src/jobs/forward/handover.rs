@@ -129,8 +129,8 @@ impl InheritedPositions {
             return None;
         }
 
-        // There is no handover, because the previous gateway ran an older release, or all nodes
-        // have crashed. The writes since that gateway's last contact can still be forwarded.
+        // There is no handover, because the previous gateway left none, or all nodes have crashed.
+        // The writes since that gateway's last contact can still be forwarded.
         let policy = map.database(oldest.database)?.policy(oldest.policy)?;
         let all = policy.groups.iter().flat_map(|group| &group.shards).flat_map(|shard| {
             shard.owners.iter().filter_map(|node| {
