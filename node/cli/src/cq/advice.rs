@@ -41,7 +41,7 @@ pub(crate) fn result_lines(reports: &[QueryReport], tense: AdviceTense) -> Vec<S
     lines
 }
 
-/// Adds the reports to the JSON of a command. The empty lists are keys that scripts may read.
+/// Adds the reports to the JSON of a command.
 pub(crate) fn add_results(json: &mut Value, reports: &[QueryReport]) {
     let counts = reports.iter().map(|QueryReport { database, name, computed, removed, .. }| {
         json!({"database": database, "name": name, "computed": computed, "removed": removed})
@@ -54,9 +54,6 @@ pub(crate) fn add_results(json: &mut Value, reports: &[QueryReport]) {
             own.map(move |remark| remark_json(report, remark))
         });
         json[key] = remarks.collect();
-    }
-    for key in ["backfills", "saves", "loads"] {
-        json[key] = json!([]);
     }
 }
 

@@ -214,10 +214,7 @@ impl BackfillArgs {
     /// Says what was left out, and how to get it.
     fn explain_skipped(&self, tally: Option<Tally>) {
         let Some(Tally { incomplete, deleted, foreign, unrepeatable, .. }) = tally else {
-            return tell(
-                "warning: the backfill cannot report skipped results until all nodes and gateways \
-                 are upgraded",
-            );
+            return tell("warning: no node has reported which results the backfill has skipped");
         };
 
         for (count, why) in [
@@ -510,8 +507,7 @@ async fn have_computed(
     }
 }
 
-/// The state of a query from a node that has this progress of its backfill. Earlier versions store
-/// none.
+/// The state of a query from a node that has this progress of its backfill.
 async fn final_state(client: &Client, id: u64, backfilled: (u64, i64)) -> Option<QueryState> {
     let mut answers = client.admin().checkpoints(LINE_GAP);
     while let Some((runs, checkpoint)) = answers.next().await {

@@ -28,7 +28,7 @@ Results of continuous queries that matched their points before are computed agai
 
 --json: counts, examples, records, notes, obstacles, queries, writing_queries, subscriptions, and the commands
 to run next: rewrites and conversions. recomputed counts the results of each query, left_out names those that
-stay, and notes_on_results others that may be wrong. backfills, saves and loads are always empty.
+stay, and notes_on_results others that may be wrong.
 Without --dry-run also saved, undo, left and unwritten.";
 
 /// Rename, move, scale or convert stored values

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::{
     HostDirectory, HostRecord,
     addresses::{AdvertisedAddress, NodeSetupFlags},
-    loopback, reach,
+    reach,
 };
 use crate::{
     connect::{explain_invitation, host_port},
@@ -213,8 +213,7 @@ impl InvitedNode {
             }
         }
 
-        let explained = loopback::explain(&error, &self.invitation.seeds, &self.advertised);
-        Err(explained.unwrap_or_else(|| explain_invitation(error)))
+        Err(explain_invitation(error))
     }
 
     /// Listens in the place of the node for as long as members take to dial a lost one, and returns

@@ -3,8 +3,6 @@
 //! Invariant: no invitation for another host names only loopback addresses, because that host would
 //! dial itself.
 
-use quorate_client::Error;
-
 use super::addresses::AdvertisedAddress;
 use crate::{fail::Fail, tell_with_help};
 
@@ -27,22 +25,13 @@ fn problem(members: &[String]) -> Option<String> {
     ))
 }
 
-fn refusal(facts: String) -> Fail {
-    ADVICE.into_iter().fold(Fail::failed(facts), Fail::help)
-}
-
-/// Names that problem if a joining host has reached nobody, because 0.1.3 has made such
-/// invitations.
-pub(super) fn explain(error: &Error, members: &[String], node: &AdvertisedAddress) -> Option<Fail> {
-    let problem = problem(members).filter(|_| !node.is_loopback())?;
-    Some(refusal(format!("{problem} ({error})")))
-}
-
 /// Refuses to invite a node on another host into such a cluster. A client may be meant for this
 /// host, so it gets a warning.
 pub(super) fn check(members: &[String], node: Option<&AdvertisedAddress>) -> Result<(), Fail> {
     match (problem(members), node) {
-        (Some(problem), Some(node)) if !node.is_here() => return Err(refusal(problem)),
+        (Some(problem), Some(node)) if !node.is_here() => {
+            return Err(ADVICE.into_iter().fold(Fail::failed(problem), Fail::help));
+        }
         (Some(problem), None) => {
             let warning =
                 format!("warning: this invitation works only on this host, because {problem}");

@@ -240,7 +240,6 @@ impl HostDirectory {
         Err(Fail::failed(format!(
             "{data} is a copy of {newer}, which has later writes, so nothing was changed"
         ))
-        .help("up to 0.1.6, the node of a copy wrote into its original")
         .help(format!(
             "to continue with the newer data, stop its node, and run 'mv -T {data} {data}.old && \
              cp -aT {newer} {data}'"

@@ -13,7 +13,7 @@ use crate::{confirm::confirm, connect::ConnectFlags, fail::Fail, output::Output}
 const ABOUT: &str = "\
 A node that was cut off while its clock was ahead may have values that win over all later writes and
 deletions. 'quorate status' then names this command. It raises the versions of the whole cluster above
-those of these values. That cannot be undone, and clients up to 0.1.4 do not follow, so upgrade them first.
+those of these values. That cannot be undone.
   quorate node-ctl accept-versions n3";
 
 /// Let later writes win over the values that a node stored while its clock was wrong
@@ -32,9 +32,7 @@ pub(crate) struct AcceptVersionsArgs {
 pub(super) async fn run(args: AcceptVersionsArgs, env: Env) -> Result<(), Fail> {
     let name = &args.node;
     if !args.yes {
-        eprintln!(
-            "Writes of clients up to 0.1.4 may lose against the node's values until the clock has caught up."
-        );
+        eprintln!("The versions of the whole cluster are raised, which cannot be undone.");
         confirm(name)?;
     }
     let accepted = args.connect.with(&env, async |client| {
