@@ -179,7 +179,7 @@ impl BatchParser {
         self.flush_at.map_or(MAX_BATCH_DELAY, |at| at.saturating_duration_since(Instant::now()))
     }
 
-    /// Sends a partly filled batch, because its lines have waited long enough.
+    /// Sends the whole lines that wait, although they do not fill a batch.
     fn flush_partial_batch(&mut self) -> Option<()> {
         while self.cutter.is_full(1) {
             self.take()?;
@@ -191,9 +191,7 @@ impl BatchParser {
     /// only its own line.
     fn ended(&mut self) -> Option<()> {
         loop {
-            while self.cutter.is_full(1) {
-                self.take()?;
-            }
+            self.flush_partial_batch()?;
             if !self.cutter.end_unclosed() {
                 break;
             }
@@ -202,15 +200,19 @@ impl BatchParser {
             self.send(chunk, true)?;
         }
         let reason = self.selector.missing()?;
-        self.out.blocking_send(Err(Error::Content { name: self.name.clone(), reason })).ok()
+        self.refuse(reason)
+    }
+
+    /// Ends the load because of the input's content. Returns `None`, which ends the reading.
+    fn refuse(&self, reason: String) -> Option<()> {
+        let _ = self.out.blocking_send(Err(Error::Content { name: self.name.clone(), reason }));
+        None
     }
 
     /// Sends the whole lines that were read before an input error, and then the error.
     fn failed(&mut self, error: io::Error) {
-        while self.cutter.is_full(1) {
-            if self.take().is_none() {
-                return;
-            }
+        if self.flush_partial_batch().is_none() {
+            return;
         }
         let _ = self.out.blocking_send(Err(Error::Read { name: self.name.clone(), source: error }));
     }
@@ -255,8 +257,7 @@ impl BatchParser {
             parsed.add(chunk, self.options);
         }
         if let Err(reason) = self.repeats.reject_replacing(&mut parsed, self.options) {
-            let _ = self.out.blocking_send(Err(Error::Content { name: self.name.clone(), reason }));
-            return None;
+            return self.refuse(reason);
         }
         parsed.times = span(&parsed.batch, self.options);
         self.apply_time_rules(&mut parsed)?;
@@ -269,8 +270,7 @@ impl BatchParser {
         self.out.blocking_send(Ok(parsed)).ok()?;
 
         let Some(LoadStop { reason, .. }) = stop else { return Some(()) };
-        let _ = self.out.blocking_send(Err(Error::Content { name: self.name.clone(), reason }));
-        None
+        self.refuse(reason)
     }
 
     /// Applies the rules for the times of line protocol, which may end the load before this batch.
@@ -279,8 +279,7 @@ impl BatchParser {
             contexts.format == ChunkFormat::Bytes || contexts.position().is_some()
         });
         if let Err(reason) = self.times.apply(parsed, self.options, is_export) {
-            let _ = self.out.blocking_send(Err(Error::Content { name: self.name.clone(), reason }));
-            return None;
+            return self.refuse(reason);
         }
 
         self.times.forget_reads_before(self.checkpoint.line);

@@ -13,7 +13,12 @@ use quorate_certs::{
 use quorate_client::Env;
 use serde_json::json;
 
-use super::{connect::unix_time, fail::Fail, host::extend, output::Output};
+use super::{
+    connect::unix_time,
+    fail::Fail,
+    host::extend,
+    output::{Output, print_result},
+};
 
 mod renew;
 mod revoke;
@@ -188,13 +193,9 @@ impl CertOutputFlags {
 
     /// Reports the files that were created.
     fn report_created(&self, kind: &str, name: &str, dir: &std::path::Path) -> Result<(), Fail> {
-        let mut out = Output::new();
-        if self.json {
-            out.json(&json!({"made": kind, "name": name, "dir": dir.to_string_lossy()}))?;
-        } else {
-            out.line(&format!("{kind} '{name}' is in {}", dir.display()))?;
-        }
-        out.flush()
+        let text = format!("{kind} '{name}' is in {}", dir.display());
+        let object = json!({"made": kind, "name": name, "dir": dir.to_string_lossy()});
+        print_result(self.json, &object, &text)
     }
 }
 

@@ -19,7 +19,7 @@ use super::{
     deletion::{ReportedShardSizes, delete},
     fail::Fail,
     listing::ListLevel,
-    output::Output,
+    output::{Output, print_result},
     rp::{self, retention::TypedRetention},
     table::{Table, WIDTH},
     time::format_retention,
@@ -126,13 +126,8 @@ async fn create_database(args: CreateDatabaseArgs, env: Env) -> Result<(), Fail>
         Outcome::Database(id) => json!(id),
         _ => json!(null),
     };
-    let mut out = Output::new();
-    if args.connect.json {
-        out.json(&json!({"created": args.name, "id": id}))?;
-    } else {
-        out.line(&format!("database '{}' is ready", args.name))?;
-    }
-    out.flush()
+    let text = format!("database '{}' is ready", args.name);
+    print_result(args.connect.json, &json!({"created": args.name, "id": id}), &text)
 }
 
 async fn drop_database(args: DropDatabaseArgs, env: Env) -> Result<(), Fail> {
@@ -145,13 +140,8 @@ async fn drop_database(args: DropDatabaseArgs, env: Env) -> Result<(), Fail> {
             .await
     });
     drop.await?;
-    let mut out = Output::new();
-    if args.connect.json {
-        out.json(&json!({"dropped": args.name}))?;
-    } else {
-        out.line(&format!("database '{}' is dropped", args.name))?;
-    }
-    out.flush()
+    let text = format!("database '{}' is dropped", args.name);
+    print_result(args.connect.json, &json!({"dropped": args.name}), &text)
 }
 
 async fn list(level: &ListLevel, connect: ConnectFlags, env: Env) -> Result<(), Fail> {

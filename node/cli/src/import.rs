@@ -7,7 +7,7 @@ mod progress;
 mod report;
 mod source;
 
-use std::{env, path::PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use quorate_client::{Client, Env};
@@ -28,6 +28,7 @@ use crate::{
     host::{HostDirectory, container::notices},
     signals::stop_signal,
     time::{Time, parse_time},
+    user_directories,
     write::{MixedTypesFlag, WithFlag},
 };
 
@@ -222,9 +223,7 @@ impl ImportInfluxArgs {
 /// container, only the node's directory is writable and outlives it. A file that the user's home
 /// already has stays in use. `is_recorded` says that the import will write the file.
 fn default_state(is_recorded: bool) -> Option<PathBuf> {
-    let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let home = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
-    let of_home = home.map(|home| home.join("quorate/import"));
+    let of_home = user_directories::state().map(|state| state.join("import"));
     let is_writable = |file: &PathBuf| {
         let nearest = file.ancestors().find(|ancestor| ancestor.exists());
         nearest.is_some_and(|ancestor| access(ancestor, Access::WRITE_OK).is_ok())

@@ -55,6 +55,7 @@ mod status;
 mod stop;
 mod token;
 mod usage;
+mod user_directories;
 mod verify_report;
 mod version;
 mod write;

@@ -27,7 +27,7 @@ pub(crate) use self::{alter::effect as retention_effect, overstay::tell_of_growt
 use super::{
     connect::{self, ConnectFlags, map_with},
     fail::Fail,
-    output::Output,
+    output::print_result,
     time::{format_duration, parse_positive},
 };
 
@@ -123,13 +123,8 @@ fn policy<'m>(map: &'m ClusterMap, database: &str, name: Option<&str>) -> Result
 
 /// Reports that a policy was created, altered or dropped.
 fn report(connect: &ConnectFlags, database: &str, what: &str, name: &str) -> Result<(), Fail> {
-    let mut out = Output::new();
-    if connect.json {
-        out.json(&json!({ what: name, "database": database }))?;
-    } else {
-        out.line(&format!("policy '{name}' of '{database}' is {what}"))?;
-    }
-    out.flush()
+    let text = format!("policy '{name}' of '{database}' is {what}");
+    print_result(connect.json, &json!({ what: name, "database": database }), &text)
 }
 
 async fn apply_changes(client: &Client, database: &str, changes: Vec<Change>) -> Result<(), Fail> {

@@ -25,6 +25,17 @@ pub fn announce(ready: &Value) -> Result<(), Fail> {
     }
 }
 
+/// Prints the whole result of a command: `object` with `--json`, and otherwise `text` as a line.
+pub fn print_result(json: bool, object: &Value, text: &str) -> Result<(), Fail> {
+    let mut out = Output::new();
+    if json {
+        out.json(object)?;
+    } else {
+        out.line(text)?;
+    }
+    out.flush()
+}
+
 /// Buffered standard output.
 pub struct Output {
     out: BufWriter<Stdout>,

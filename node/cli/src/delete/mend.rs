@@ -6,7 +6,6 @@
 
 use std::{
     collections::BTreeSet,
-    env,
     io::IsTerminal,
     path::{Path, PathBuf},
     sync::Mutex,
@@ -31,10 +30,10 @@ use crate::{
     cq::advice::{AdviceTense, add_results, conversion_command, result_lines},
     fail::Fail,
     host::HostDirectory,
-    output::Output,
+    output::print_result,
     progress::{LineThrottle, animate},
     table::{Table, count, grouped},
-    tell, tell_with_help,
+    tell, tell_with_help, user_directories,
 };
 
 /// The time between two lines of progress where there is no bar.
@@ -72,9 +71,7 @@ impl SavedRunFlags {
 /// The same command must find its files from any directory. In a container, only the node's
 /// directory outlives it.
 pub(crate) fn usual_roots() -> Vec<PathBuf> {
-    let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let home = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
-    let of_home = home.map(|home| home.join("quorate/mends"));
+    let of_home = user_directories::state().map(|state| state.join("mends"));
     let is_writable = |root: &PathBuf| {
         root.parent().is_some_and(|parent| access(parent, Access::WRITE_OK).is_ok())
     };
@@ -323,13 +320,7 @@ impl<'a> RewriteConsole<'a> {
     }
 
     fn print(&self, json: &Value, lines: &[String]) -> Result<(), Fail> {
-        let mut out = Output::new();
-        if self.procedure.connect.json {
-            out.json(json)?
-        } else {
-            out.line(&lines.join("\n"))?
-        }
-        out.flush()
+        print_result(self.procedure.connect.json, json, &lines.join("\n"))
     }
 }
 

@@ -11,7 +11,6 @@
 //! cluster of theirs.
 
 use std::{
-    env,
     fs::{self, DirBuilder, File},
     io::{self, Read},
     net::SocketAddr,
@@ -28,7 +27,7 @@ use rustix::{
 use serde::{Deserialize, Serialize};
 
 use super::certificates::ADMIN;
-use crate::{children::PKI, fail::Fail};
+use crate::{children::PKI, fail::Fail, user_directories};
 
 const LOCK_FILE: &str = "dev.lock";
 const NODES_FILE: &str = "dev.json";
@@ -175,12 +174,8 @@ pub(crate) fn owns_certificates(certs: &Path) -> bool {
     certs.join("../..").join(LOCK_FILE).exists()
 }
 
-/// The default directory. As the XDG specification demands, a relative path in a variable counts as
-/// unset.
 fn default_path() -> Option<PathBuf> {
-    let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let data = absolute("XDG_DATA_HOME").or_else(|| Some(absolute("HOME")?.join(".local/share")));
-    Some(data?.join("quorate/dev"))
+    Some(user_directories::data()?.join("dev"))
 }
 
 /// Refuses a default directory to which another user has access.

@@ -16,7 +16,7 @@ use crate::{
     connect::ConnectFlags,
     export::node_id,
     fail::Fail,
-    output::Output,
+    output::print_result,
     progress::WaitSpinner,
     table::{counted, grouped},
 };
@@ -56,15 +56,11 @@ pub(super) async fn run(args: HandOnArgs, env: Env) -> Result<(), Fail> {
         Ok((node, handed))
     });
     let (node, handed) = hand_on.await?;
-    let mut out = Output::new();
-    if args.connect.json {
-        out.json(&json!({ "node": node, "moved": handed.moved, "pending": handed.pending }))?;
-    } else {
-        let moved = grouped(handed.moved);
-        let pending = grouped(handed.pending);
-        out.line(&format!("{moved} handed on, {pending} left"))?;
-    }
-    out.flush()?;
+    let moved = grouped(handed.moved);
+    let pending = grouped(handed.pending);
+    let text = format!("{moved} handed on, {pending} left");
+    let object = json!({ "node": node, "moved": handed.moved, "pending": handed.pending });
+    print_result(args.connect.json, &object, &text)?;
     check_none_left(handed, &args.node)
 }
 

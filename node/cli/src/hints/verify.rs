@@ -11,12 +11,15 @@ use std::{
 
 use clap::Args;
 use quorate_client::{Client, Env};
-use quorate_protocol::{id::NodeId, map::ClusterMap, message::QueueVerified};
+use quorate_protocol::{id::NodeId, message::QueueVerified};
 use serde_json::json;
 use tokio::task::JoinSet;
 
 use super::holders::stopped;
-use crate::{connect::ConnectFlags, fail::Fail, table::grouped, verify_report::VerifyReporter};
+use crate::{
+    connect::ConnectFlags, fail::Fail, shard::selection::name_of, table::grouped,
+    verify_report::VerifyReporter,
+};
 
 /// Timeout for the check of one node.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -72,11 +75,11 @@ async fn online(client: &Client, args: &VerifyHintsArgs) -> Result<(), Fail> {
     answers.sort_by_key(|(node, _)| *node);
 
     for (node, answer) in answers {
-        let name = name(&map, node);
+        let name = name_of(&map, node);
         match answer {
             Ok(queues) => {
                 for queue in &queues {
-                    let target = self::name(&map, queue.target);
+                    let target = name_of(&map, queue.target);
                     add(&mut reporter, Some((node, &name)), &target, queue)?;
                 }
             }
@@ -102,10 +105,6 @@ fn offline(data: &Path, args: &VerifyHintsArgs) -> Result<(), Fail> {
         add(&mut reporter, None, &target.to_string(), &found.verify(target))?;
     }
     reporter.finish("node")
-}
-
-fn name(map: &ClusterMap, id: NodeId) -> String {
-    map.node(id).map_or_else(|| id.to_string(), |node| node.name.clone())
 }
 
 /// Adds the report of one queue. Target 0 stands for the repair marks. `on` is the node, or none

@@ -15,7 +15,7 @@ use super::{
     HostDirectory, addresses::AdvertisedAddress, init::plain_name, loopback, ten_year_config,
 };
 use crate::{
-    certs::roles, connect::ConnectFlags, fail::Fail, output::Output, tell, tell_with_help,
+    certs::roles, connect::ConnectFlags, fail::Fail, output::print_result, tell, tell_with_help,
 };
 
 const EXAMPLES: &str = "\
@@ -128,13 +128,7 @@ pub(crate) async fn run(args: InviteArgs, env: Env) -> Result<(), Fail> {
     let line = args.connect.with(&env, invite).await?;
 
     crate::private_output::make_output_private();
-    let mut out = Output::new();
-    if args.connect.json {
-        out.json(&json!({"name": name, "invitation": line}))?
-    } else {
-        out.line(&line)?
-    }
-    out.flush()?;
+    print_result(args.connect.json, &json!({"name": name, "invitation": line}), &line)?;
 
     let next = if args.client {
         "set QUORATE_INVITE_FILE to the file"

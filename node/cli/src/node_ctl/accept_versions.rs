@@ -8,7 +8,7 @@ use clap::Args;
 use quorate_client::Env;
 use serde_json::json;
 
-use crate::{confirm::confirm, connect::ConnectFlags, fail::Fail, output::Output};
+use crate::{confirm::confirm, connect::ConnectFlags, fail::Fail, output::print_result};
 
 const ABOUT: &str = "\
 A node that was cut off while its clock was ahead may have values that win over all later writes and
@@ -44,15 +44,10 @@ pub(super) async fn run(args: AcceptVersionsArgs, env: Env) -> Result<(), Fail> 
         Ok(client.admin().accept_versions(node).await?)
     });
     let accepted = accepted.await?;
-    let mut out = Output::new();
-    if args.connect.json {
-        out.json(&json!({"node": name, "version": accepted}))?;
-    } else if accepted.is_some() {
-        out.line(&format!("new writes and deletions now override all values stored on {name}"))?;
+    let text = if accepted.is_some() {
+        format!("new writes and deletions now override all values stored on {name}")
     } else {
-        out.line(&format!(
-            "{name} has no values with versions from the future, so nothing was changed"
-        ))?;
-    }
-    out.flush()
+        format!("{name} has no values with versions from the future, so nothing was changed")
+    };
+    print_result(args.connect.json, &json!({"node": name, "version": accepted}), &text)
 }

@@ -8,7 +8,7 @@ use quorate_protocol::map::Policy;
 use serde_json::json;
 
 use crate::{
-    confirm::confirm, connect::ConnectFlags, fail::Fail, output::Output, time::format_time,
+    confirm::confirm, connect::ConnectFlags, fail::Fail, output::print_result, time::format_time,
 };
 
 const ABOUT: &str = "\
@@ -55,13 +55,11 @@ pub(super) async fn run(args: ConfirmTimeArgs, env: Env) -> Result<(), Fail> {
         confirmed.await?;
     }
 
-    let mut out = Output::new();
-    if args.connect.json {
-        out.json(&json!({"time_ns": time.now_ns, "confirmed": waits, "expired_groups": groups}))?;
-    } else if waits {
-        out.line(&format!("confirmed {now} as the current time, which retention now uses"))?;
+    let text = if waits {
+        format!("confirmed {now} as the current time, which retention now uses")
     } else {
-        out.line(&format!("the cluster already trusts its time, {now}"))?;
-    }
-    out.flush()
+        format!("the cluster already trusts its time, {now}")
+    };
+    let object = json!({"time_ns": time.now_ns, "confirmed": waits, "expired_groups": groups});
+    print_result(args.connect.json, &object, &text)
 }

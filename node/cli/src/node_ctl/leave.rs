@@ -34,7 +34,7 @@ use crate::{
     export::node_id,
     fail::Fail,
     hints::hand_on,
-    output::Output,
+    output::print_result,
     progress::WaitSpinner,
     table::{count, counted},
     tell,
@@ -86,14 +86,9 @@ pub(crate) struct LeaveArgs {
 
 pub(super) async fn run(args: LeaveArgs, env: Env) -> Result<(), Fail> {
     let (node, moved) = args.connect.with(&env, async |client| leave(client, &args).await).await?;
-    let mut out = Output::new();
-    if args.connect.json {
-        out.json(&json!({ "left": node, "moved": moved }))?;
-    } else {
-        let moved = counted(moved, "hint");
-        out.line(&format!("node {} has left; {moved} handed on; it stops now", args.node))?;
-    }
-    out.flush()
+    let moved = counted(moved, "hint");
+    let text = format!("node {} has left; {moved} handed on; it stops now", args.node);
+    print_result(args.connect.json, &json!({ "left": node, "moved": moved }), &text)
 }
 
 async fn leave(client: &Client, args: &LeaveArgs) -> Result<(NodeId, u64), Fail> {

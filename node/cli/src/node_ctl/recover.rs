@@ -17,7 +17,9 @@ use quorate_status::STATUS_TIMEOUT;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::{confirm::confirm, connect::ConnectFlags, fail::Fail, output::Output, table::Table};
+use crate::{
+    confirm::confirm, connect::ConnectFlags, fail::Fail, output::print_result, table::Table,
+};
 
 const ABOUT: &str = "\
 Use this when more than half of the voting nodes are lost for good. Without a majority, the others can
@@ -55,17 +57,13 @@ pub(crate) struct RecoverArgs {
 pub(super) async fn run(args: RecoverArgs, env: Env) -> Result<(), Fail> {
     let (map, node, cluster) =
         args.connect.with(&env, async |client| recover(client, &args).await).await?;
-    let mut out = Output::new();
-    if args.connect.json {
-        out.json(&json!({ "recovered": node, "cluster": format!("{:032x}", cluster.0) }))?;
-    } else {
-        let name = name(&map, node);
-        out.line(&format!(
-            "{name} leads the cluster now. Lost nodes join it by themselves when they start. For each that does \
-             not come back: quorate node-ctl remove NAME --yes"
-        ))?;
-    }
-    out.flush()
+    let name = name(&map, node);
+    let text = format!(
+        "{name} leads the cluster now. Lost nodes join it by themselves when they start. For each that does \
+         not come back: quorate node-ctl remove NAME --yes"
+    );
+    let object = json!({ "recovered": node, "cluster": format!("{:032x}", cluster.0) });
+    print_result(args.connect.json, &object, &text)
 }
 
 async fn recover(

@@ -8,7 +8,7 @@ use quorate_protocol::{id::NodeId, shell};
 use quorate_status::STATUS_TIMEOUT;
 use serde_json::json;
 
-use crate::{connect::ConnectFlags, export::node_id, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, export::node_id, fail::Fail, output::print_result};
 
 const ABOUT: &str = "\
 Use this for a dead node that does not come back. Its shards continue with their other replicas, which also
@@ -54,13 +54,8 @@ pub(super) async fn run(args: RemoveNodeArgs, env: Env) -> Result<(), Fail> {
         .help("confirm with --yes"));
     }
     let node = args.connect.with(&env, async |client| remove(client, &args).await).await?;
-    let mut out = Output::new();
-    if args.connect.json {
-        out.json(&json!({ "removed": node }))?;
-    } else {
-        out.line(&format!("node {} is removed", args.node))?;
-    }
-    out.flush()
+    let text = format!("node {} is removed", args.node);
+    print_result(args.connect.json, &json!({ "removed": node }), &text)
 }
 
 async fn remove(client: &Client, args: &RemoveNodeArgs) -> Result<NodeId, Fail> {

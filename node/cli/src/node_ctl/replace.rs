@@ -10,7 +10,7 @@ use quorate_protocol::{
 };
 use serde_json::json;
 
-use crate::{connect::ConnectFlags, export::node_id, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, export::node_id, fail::Fail, output::print_result};
 
 const ABOUT: &str = "\
 Use this for a dead node whose shards go to a new node with another name. Start the new node first:
@@ -39,17 +39,12 @@ pub(crate) struct ReplaceNodeArgs {
 
 pub(super) async fn run(args: ReplaceNodeArgs, env: Env) -> Result<(), Fail> {
     let (old, new) = args.connect.with(&env, async |client| replace(client, &args).await).await?;
-    let mut out = Output::new();
-    if args.connect.json {
-        out.json(&json!({ "replaced": old, "with": new }))?;
-    } else {
-        out.line(&format!(
-            "{} has taken over the shards of {} and copies them from the other replicas. 'quorate \
-             status' shows the progress",
-            args.with, args.node
-        ))?;
-    }
-    out.flush()
+    let text = format!(
+        "{} has taken over the shards of {} and copies them from the other replicas. 'quorate \
+         status' shows the progress",
+        args.with, args.node
+    );
+    print_result(args.connect.json, &json!({ "replaced": old, "with": new }), &text)
 }
 
 async fn replace(client: &Client, args: &ReplaceNodeArgs) -> Result<(NodeId, NodeId), Fail> {

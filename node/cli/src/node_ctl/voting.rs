@@ -5,7 +5,7 @@ use quorate_client::Env;
 use quorate_protocol::change::Change;
 use serde_json::json;
 
-use crate::{connect::ConnectFlags, export::node_id, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, export::node_id, fail::Fail, output::print_result};
 
 /// The node
 #[derive(Args, Debug)]
@@ -24,16 +24,13 @@ pub(super) async fn run(args: VotingArgs, votes: bool, env: Env) -> Result<(), F
         Ok(node)
     });
     let node = change.await?;
-    let mut out = Output::new();
-    if args.connect.json {
-        out.json(&json!({ "node": node, "votes": votes }))?;
-    } else if votes {
-        out.line(&format!(
+    let text = if votes {
+        format!(
             "node {} becomes a voter once it has caught up and the cluster needs another voter",
             args.node
-        ))?;
+        )
     } else {
-        out.line(&format!("node {} no longer has a vote", args.node))?;
-    }
-    out.flush()
+        format!("node {} no longer has a vote", args.node)
+    };
+    print_result(args.connect.json, &json!({ "node": node, "votes": votes }), &text)
 }

@@ -3,7 +3,7 @@
 //! Invariants: an error or Ctrl-C ends a statement and never the prompt. A line that may have a
 //! password stays out of the history, which only its user can read.
 
-use std::{env, fs, path::PathBuf};
+use std::{fs, path::PathBuf};
 
 use clap::ValueEnum;
 use quorate_cli_base::query::printer::Format;
@@ -15,7 +15,7 @@ use crate::{
     connect::map_with,
     fail::Fail,
     table::printable,
-    tell,
+    tell, user_directories,
 };
 
 const HELP: &str = "\
@@ -131,9 +131,7 @@ fn choose_format(session: &mut QlSession, name: &str) -> Result<(), Fail> {
 /// The file of the history, in the user's directory for state. Returns `None` if there is no such
 /// directory.
 fn history_file() -> Option<PathBuf> {
-    let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let state =
-        absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")))?;
-    fs::create_dir_all(state.join("quorate")).ok()?;
-    Some(state.join("quorate/history"))
+    let state = user_directories::state()?;
+    fs::create_dir_all(&state).ok()?;
+    Some(state.join("history"))
 }

@@ -10,7 +10,7 @@ use crate::{
     connect::{ConnectFlags, database, map_with},
     deletion::{self, ReportedShardSizes},
     fail::Fail,
-    output::Output,
+    output::print_result,
 };
 
 /// Delete one shard group with every point in it, now and on all nodes
@@ -38,13 +38,9 @@ pub(super) async fn run(args: DeleteGroupArgs, env: Env) -> Result<(), Fail> {
         .help("confirm with --yes"));
     }
     args.connect.with(&env, async |client| delete(&args, client).await).await?;
-    let mut out = Output::new();
-    if args.connect.json {
-        out.json(&json!({ "deleted": args.group, "database": args.database }))?;
-    } else {
-        out.line(&format!("shard group {} of '{}' is deleted", args.group, args.database))?;
-    }
-    out.flush()
+    let text = format!("shard group {} of '{}' is deleted", args.group, args.database);
+    let object = json!({ "deleted": args.group, "database": args.database });
+    print_result(args.connect.json, &object, &text)
 }
 
 async fn delete(args: &DeleteGroupArgs, client: &Client) -> Result<(), Fail> {

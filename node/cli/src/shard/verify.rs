@@ -19,6 +19,7 @@ use quorate_protocol::{
 use serde_json::json;
 use tokio::task::JoinSet;
 
+use super::selection::name_of;
 use crate::{
     connect::ConnectFlags,
     fail::Fail,
@@ -96,7 +97,7 @@ async fn online(client: &Client, args: &VerifyShardsArgs) -> Result<(), Fail> {
         let mut answers = asked.join_all().await;
         answers.sort_by_key(|(owner, _)| *owner);
         for (owner, answer) in answers {
-            let name = map.node(owner).map_or_else(|| owner.to_string(), |node| node.name.clone());
+            let name = name_of(&map, owner);
             add(&mut reporter, shard, &name, answer.map_err(|error| error.to_string()))?;
         }
     }

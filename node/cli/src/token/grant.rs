@@ -10,7 +10,7 @@ use super::{
     create::{TokenRole, rights, sentence},
     fail,
 };
-use crate::{connect::ConnectFlags, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, fail::Fail, output::print_result};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -52,11 +52,6 @@ pub(super) async fn run(args: GrantTokenArgs, env: Env) -> Result<(), Fail> {
     connect
         .with(&env, async |client| client.admin().grant_token(&name, &rights).await.map_err(fail))
         .await?;
-    let mut out = Output::new();
-    if connect.json {
-        out.json(&json!({"granted": name}))?;
-    } else {
-        out.line(&format!("token '{name}' may now {}", sentence(&rights)))?;
-    }
-    out.flush()
+    let text = format!("token '{name}' may now {}", sentence(&rights));
+    print_result(connect.json, &json!({"granted": name}), &text)
 }

@@ -5,7 +5,7 @@ use quorate_client::Env;
 use serde_json::json;
 
 use super::fail;
-use crate::{connect::ConnectFlags, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, fail::Fail, output::print_result};
 
 const HELP: &str = "\
 Gateways keep requiring a token after the last one is revoked. This command ends that: every program on
@@ -25,11 +25,6 @@ pub(crate) struct TokenOpenArgs {
 
 pub(super) async fn run(TokenOpenArgs { connect }: TokenOpenArgs, env: Env) -> Result<(), Fail> {
     connect.with(&env, async |client| client.admin().open_gateways().await.map_err(fail)).await?;
-    let mut out = Output::new();
-    if connect.json {
-        out.json(&json!({"open": true}))?;
-    } else {
-        out.line("gateways serve programs on their own machine without a token")?;
-    }
-    out.flush()
+    let text = "gateways serve programs on their own machine without a token";
+    print_result(connect.json, &json!({"open": true}), text)
 }

@@ -5,7 +5,7 @@ use quorate_client::Env;
 use serde_json::json;
 
 use super::{LIST_TIMEOUT, NO_TOKEN_LEFT_NOTE, fail};
-use crate::{connect::ConnectFlags, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, fail::Fail, output::print_result};
 
 const HELP: &str = "\
 Every gateway refuses the secret within a second, or by default within a minute if it is cut off.
@@ -33,13 +33,7 @@ pub(super) async fn run(
         Ok(client.admin().tokens(LIST_TIMEOUT).await.is_ok_and(|left| left.is_empty()))
     });
     let last = last.await?;
-    let mut out = Output::new();
-    if connect.json {
-        out.json(&json!({"revoked": name}))?;
-    } else {
-        out.line(&format!("token '{name}' is revoked"))?;
-    }
-    out.flush()?;
+    print_result(connect.json, &json!({"revoked": name}), &format!("token '{name}' is revoked"))?;
     if last {
         crate::tell(NO_TOKEN_LEFT_NOTE);
     }
