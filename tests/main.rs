@@ -48,6 +48,8 @@ mod compatibility {
     mod oversized;
     mod released_paths;
     mod releases;
+    mod session;
+    mod tutorial;
     mod upgrade;
 }
 

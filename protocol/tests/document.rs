@@ -1,9 +1,9 @@
 //! Checks the rest of the specification against the code: the ops, the fields of all types on the
-//! wire, the codes of the minimal client, and the document's own links.
+//! wire, the codes of the tutorial, and the document's own links.
 //!
 //! Invariant: every type on the wire appears once in a table of parts I and II, and matches its
-//! definition in the code. The chapter "A minimal client" repeats the rows that it needs. A failing
-//! test prints the correct rows.
+//! definition in the code. The tutorial repeats the rows that it needs. A failing test prints the
+//! correct rows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -90,10 +90,10 @@ fn types() -> Types {
     types
 }
 
-/// The chapter "A minimal client", and the text after it.
+/// The tutorial, and the rest of the document.
 fn parts(document: &str) -> (&str, &str) {
-    let (_, behind) = document.split_once("\n## A minimal client\n").unwrap();
-    behind.split_once("\n# Part I:").unwrap()
+    let (reference, tutorial) = document.split_once("\n# Tutorial: writing a client\n").unwrap();
+    (tutorial, reference)
 }
 
 fn cells(row: &str) -> Vec<String> {
@@ -141,7 +141,7 @@ fn faults(rows: &[Vec<String>], known: &BTreeMap<String, String>, all: bool) -> 
 fn the_tables_of_fields_are_what_the_types_say() {
     let types = types();
     let document = document();
-    let (chapter, reference) = parts(&document);
+    let (tutorial, reference) = parts(&document);
     let mut wrong = Vec::new();
     for (columns, known) in [
         (["structure", "fields"], types.structures()),
@@ -151,13 +151,13 @@ fn the_tables_of_fields_are_what_the_types_say() {
         (["change", "fields"], types.variants("MapChange")),
     ] {
         wrong.extend(faults(&rows(reference, &columns), &known, true));
-        wrong.extend(faults(&rows(chapter, &columns), &known, false));
+        wrong.extend(faults(&rows(tutorial, &columns), &known, false));
     }
     assert!(wrong.is_empty(), "the specification must say:\n{}", wrong.join("\n"));
 }
 
 #[test]
-fn the_messages_of_the_minimal_client_have_the_ops_and_fields_of_the_code() {
+fn the_messages_of_the_tutorial_have_the_ops_and_fields_of_the_code() {
     let mut types = Types::default();
     let ops = messages(&mut types);
     let known = types.structures();
@@ -222,7 +222,7 @@ fn every_type_of_the_protocol_is_described() {
 }
 
 #[test]
-fn the_minimal_client_does_with_each_code_what_its_class_says() {
+fn the_tutorial_does_with_each_code_what_its_class_says() {
     let document = document();
     let rows = rows(parts(&document).0, &["codes", "what to do"]);
     let row_of = |code: Code| {
@@ -245,7 +245,7 @@ fn the_minimal_client_does_with_each_code_what_its_class_says() {
 }
 
 #[test]
-fn the_minimal_client_fits_into_five_thousand_words() {
+fn the_tutorial_fits_into_five_thousand_words() {
     let document = document();
     let words = parts(&document).0.split_whitespace().count();
     assert!(words <= 5_000, "{words}");
@@ -260,7 +260,7 @@ fn anchor(heading: &str) -> String {
 #[test]
 fn the_contents_link_to_every_numbered_section() {
     let document = document();
-    let (contents, _) = document.split_once("\n## A minimal client\n").unwrap();
+    let (contents, _) = document.split_once("\n# Part I:").unwrap();
     let mut linked = 0;
     for line in document.lines().filter(|line| line.starts_with("##")) {
         let heading = line.trim_start_matches('#').trim();

@@ -1,5 +1,5 @@
-//! Checks the example session of the chapter "A minimal client" against this library, from the
-//! points to the frame and back.
+//! Checks the example session of the tutorial against this library, from the points to the frame
+//! and back.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use quorate_protocol::{
     consistency::Level,
     frame::{Frame, FrameCodec, Message},
     hash::{Slice, series_hash},
-    hello::{Hello, Welcome},
+    hello::{Hello, Introduction, MINOR, Welcome},
     id::{Epoch, GroupId, NodeId, ShardId},
     map::{ClusterMap, Group, Shard, apply_updates},
     message::{MetaGet, MetaState, Propose, Proposed, Rows as RowsReply, Scan, Write, Written},
@@ -45,10 +45,10 @@ fn exchange<Q: Message, A: Message>(asked: &str, answered: &str) -> ((Q, Bytes),
     ((bodies.0, request.payload), (bodies.1, answer.payload))
 }
 
-/// The points in the chapter.
+/// The points in the tutorial.
 fn points() -> Vec<String> {
     let document = document();
-    let (_, session) = document.split_once("### The session").unwrap();
+    let (_, session) = document.split_once("\n## The session\n").unwrap();
     session.split("```").nth(1).unwrap().trim().lines().map(str::to_owned).collect()
 }
 
@@ -56,7 +56,7 @@ fn lines(key: &[u8], rows: &Rows) -> Vec<String> {
     let line = |row: usize| {
         let mut fields: Vec<_> =
             rows.columns.iter().filter_map(|c| Some((&c.name[..], c.get(row)?))).collect();
-        // Order the fields as the chapter does.
+        // Order the fields as the tutorial does.
         fields.sort_by_key(|(name, _)| std::cmp::Reverse(*name));
         let mut line = Vec::new();
         text::write_line(&mut line, key, fields, rows.times[row]);
@@ -70,10 +70,14 @@ fn map(updates: &[u8]) -> Arc<ClusterMap> {
 }
 
 #[test]
-fn the_session_of_the_minimal_client_is_what_it_says() {
+fn the_session_of_the_tutorial_is_what_it_says() {
     assert_eq!(vectors("session").len(), 12);
     let ((hello, _), (welcome, _)) = exchange::<Hello, Welcome>("hello", "welcome");
-    assert_eq!((hello.minor, welcome.node), (0, NodeId(1)));
+    assert_eq!((hello.minor, welcome.minor, welcome.node), (MINOR, MINOR, NodeId(1)));
+    let (_, client) = frame("hello", "client").message_with_more::<Hello, Introduction>().unwrap();
+    let (_, node) = frame("welcome", "node").message_with_more::<Welcome, Introduction>().unwrap();
+    assert_eq!(client.unwrap().addr, "");
+    assert_eq!(node.unwrap().addr, "127.0.0.1:7306");
 
     let ((asked, _), (_, updates)) = exchange::<MetaGet, MetaState>("map-asked", "map");
     assert_eq!(asked.after.0, 0);
@@ -83,10 +87,12 @@ fn the_session_of_the_minimal_client_is_what_it_says() {
 
     let ((_, change), (proposed, updates)) =
         exchange::<Propose, Proposed>("fields-asked", "fields");
-    let Change::RegisterFields { database: of, fields } = Change::decode(&change).unwrap() else {
+    let change = Change::decode(&change).unwrap();
+    let Change::RegisterPolicyFields { database: of, policy, fields } = change else {
         panic!("another change");
     };
-    assert_eq!((of, proposed.outcome), (database.id, Outcome::Done));
+    assert_eq!((of, policy), (database.id, database.default_policy));
+    assert_eq!(proposed.outcome, Outcome::Done);
     let after = map(&updates);
     for field in &fields {
         let known = after.database_named("demo").unwrap().field(&field.measurement, &field.field);
@@ -135,7 +141,7 @@ fn the_session_of_the_minimal_client_is_what_it_says() {
     assert_eq!(read, points());
 }
 
-/// A client that follows the chapter to the letter makes these very bytes.
+/// A client that follows the tutorial to the letter makes these very bytes.
 #[test]
 fn the_part_of_the_session_has_the_simplest_encoding() {
     let sent = frame("write", "client").payload;

@@ -1,5 +1,5 @@
 //! An independent encoder that follows `SPEC.md` literally and validates nothing. It builds parts
-//! that the real encoder would never write, and the simple parts that a minimal client would.
+//! that the real encoder would never write, and the simple parts that the tutorial describes.
 
 /// One part with one measurement.
 #[derive(Clone)]

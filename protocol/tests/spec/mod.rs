@@ -58,8 +58,8 @@ pub fn numbers(text: &str) -> Vec<u64> {
     values.collect()
 }
 
-/// The files of the specification, from the root of the repository.
-const FILES: [&str; 10] = [
+/// The files of the specification, from the root of the repository. The tutorial comes last.
+const FILES: [&str; 11] = [
     "SPEC.md",
     "docs/spec/README.md",
     "docs/spec/admin-ops.md",
@@ -70,6 +70,7 @@ const FILES: [&str; 10] = [
     "docs/spec/segments.md",
     "docs/spec/shards.md",
     "docs/spec/spools.md",
+    "docs/spec/tutorial.md",
 ];
 
 /// The whole document: all its files, joined. The repository's root is a directory above the crate.
