@@ -118,7 +118,7 @@ fn busy_idle_and_new_clients_keep_their_order_from_the_moment_of_the_correction(
                 wins(client, value).await;
             }
             let notice = notices(&new, "versions_ahead").await;
-            assert_eq!(notice.matches("0.1.4").count() as u64, nodes, "{notice}");
+            assert_eq!(notice.matches("check the clock").count() as u64, nodes, "{notice}");
             cluster.finish().await;
         });
     }
@@ -370,7 +370,8 @@ fn the_directories_that_0_1_4_has_left_after_a_fast_clock_heal() {
         let cluster = Processes::reopen(BINARY, left_by_0_1_4(), 3, "").await;
         let client = cluster.client().await;
         wait_healthy(&client, &[1, 2, 3].map(NodeId)).await;
-        let reports = async || notices(&client, "versions_ahead").await.matches("0.1.4").count();
+        let reports =
+            async || notices(&client, "versions_ahead").await.matches("check the clock").count();
         wait_until("a floor on every node", async || reports().await == 3).await;
         replaces_the_old_value(&client, "db").await;
         delete_all(&client).await;

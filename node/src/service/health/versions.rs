@@ -20,8 +20,8 @@ impl NodeServices {
         let until = date(self.cx.clocks.now().saturating_add(lead.saturating_mul(2)));
         let detail = format!(
             "data was written at a later time than the clock shows now, so until {until}, earlier \
-             writes and deletions may override those of a client or gateway up to 0.1.4: check \
-             the clock, and upgrade such clients"
+             writes and deletions may override points that a client spools before it has reached \
+             a node: check the clock, and let such clients reach the cluster"
         );
         Some(notice("versions_ahead", false, detail))
     }
