@@ -1,6 +1,9 @@
 //! Finds the points in the future that keep a group from ending, and decides when its end is worth
 //! another attempt.
 //!
+//! Deleted points count until they are purged, so no rows remain beyond the new end. Hints are
+//! discovered only by an attempt, so the attempts back off exponentially from the last deletion on.
+//!
 //! Invariants: nothing is proposed while an owner is known to store a point at the end of the
 //! group. The deletion that a notice suggests covers only the series and the times that the notice
 //! names.

@@ -1,6 +1,10 @@
 //! Asks again for the drain of a node that has got a new id; [`crate::meta`] remembers these
 //! drains.
 //!
+//! Replacing a node drops the wishes of its old id, and a stored command must keep its result. So
+//! each node notes the drain beside its map, and the first one with a current map proposes it
+//! again. The note lapses after an hour, so that a node which replays an old log revives nothing.
+//!
 //! Invariant: a node asks only with a current map, so it never undoes a later wish of an operator.
 
 use std::{sync::Arc, time::Duration};
