@@ -19,6 +19,7 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls_pki_types::{CertificateDer, DnsName, PrivateKeyDer, UnixTime};
 use serde::Deserialize;
 
+use crate::advised::Advised;
 use crate::credentials::{Credentials, SERVER_NAME};
 use crate::identity::{Identity, IdentityError, NameError, Roles, cluster_uri, valid_name};
 use crate::load::{self, LoadError};
@@ -464,6 +465,7 @@ pub(crate) fn dns(name: &str) -> Result<SanType, IssueError> {
 /// Why no certificate was made.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+#[error("{}", self.message())]
 pub enum IssueError {
     /// A cluster, node or client name that cannot stand in a path or URI.
     #[error(transparent)]
@@ -475,19 +477,15 @@ pub enum IssueError {
     #[error(transparent)]
     IsAuthority(#[from] revocation::IsAuthority),
     /// A `--san` that is neither a DNS name nor an IP address.
-    #[error("'{0}' is neither a DNS name nor an IP address")]
     San(String),
     /// More `--san` than configured.
-    #[error("at most {max} additional names per certificate")]
     TooManyNames {
         /// [`Config::max_sans`].
         max: usize,
     },
     /// Dates that X.509 cannot express, or none at all.
-    #[error("no certificate can last from {} to {}; help: choose another validity", .0.not_before, .0.not_after)]
     Validity(Validity),
     /// A file that is no request, or not one that can be granted.
-    #[error("{} cannot be signed: {why}", file.display())]
     Request {
         /// The file.
         file: PathBuf,
@@ -495,7 +493,6 @@ pub enum IssueError {
         why: String,
     },
     /// The CA may not sign at this time.
-    #[error("the CA of '{cluster}' is valid from {} to {}; help: check the clock, or make a new CA with 'quorate certs ca'", validity.not_before, validity.not_after)]
     OutOfTime {
         /// The CA's cluster.
         cluster: String,
@@ -503,40 +500,23 @@ pub enum IssueError {
         validity: Validity,
     },
     /// A rollover cannot begin, or has not begun.
-    #[error("{}", if *.cas > 1 {
-        "a rollover is under way; help: end it with 'quorate certs rollover --finish' first"
-    } else {
-        "there is no rollover to finish; help: 'quorate certs rollover' begins one"
-    })]
     Rollover {
         /// How many CAs are trusted.
         cas: usize,
     },
     /// A rollover cannot end.
-    #[error(
-        "the old CA is still needed by {names}; help: first renew these certificates with \
-         'quorate certs renew', and copy them to the machines that use them"
-    )]
     StillOld {
         /// The holders whose certificates the old CA has signed.
         names: String,
     },
     /// The certificate for a request would be written beside a different key.
-    #[error("{} is the key of another certificate, not of this request; help: renew that certificate \
-        with 'quorate certs renew', or remove the key and sign again", .0.display())]
     OtherKey(PathBuf),
     /// The directory of an invitation has the certificate of another cluster.
-    #[error("{} belongs to another CA than the invitation; help: use another directory", .0.display())]
     OtherAuthority(PathBuf),
     /// An invitation would take the name of another kind of holder, or of one whose key is in the
     /// CA's directory.
-    #[error("{} has another certificate of this name; help: choose another name", .0.display())]
     NameTaken(PathBuf),
     /// A certificate that would be renewed for the key that it was revoked with.
-    #[error(
-        "the certificate of '{0}' is revoked, and its key is not here; help: make a new key where \
-         it is used, with 'quorate certs request --force', and sign that request"
-    )]
     Revoked(String),
     /// Files that are there already, or cannot be written.
     #[error(transparent)]
@@ -545,11 +525,75 @@ pub enum IssueError {
     #[error(transparent)]
     Load(#[from] LoadError),
     /// The cryptographic library refused.
-    #[error("cannot make a certificate: {0}")]
     Crypto(#[from] rcgen::Error),
     /// The TLS library refused what was just made.
-    #[error("cannot use the new certificate: {0}")]
     Tls(#[from] rustls::Error),
+}
+
+impl Advised for IssueError {
+    fn facts(&self) -> String {
+        match self {
+            Self::Name(error) => error.to_string(),
+            Self::Identity(error) => error.to_string(),
+            Self::IsAuthority(error) => error.facts(),
+            Self::Publish(error) => error.facts(),
+            Self::Load(error) => error.facts(),
+            Self::San(name) => format!("'{name}' is neither a DNS name nor an IP address"),
+            Self::TooManyNames { max } => format!("at most {max} additional names per certificate"),
+            Self::Validity(Validity { not_before, not_after }) => {
+                format!("no certificate can last from {not_before} to {not_after}")
+            }
+            Self::Request { file, why } => format!("{} cannot be signed: {why}", file.display()),
+            Self::OutOfTime { cluster, validity: Validity { not_before, not_after } } => {
+                format!("the CA of '{cluster}' is valid from {not_before} to {not_after}")
+            }
+            Self::Rollover { cas: 2.. } => "a rollover is under way".to_owned(),
+            Self::Rollover { .. } => "there is no rollover to finish".to_owned(),
+            Self::StillOld { names } => format!("the old CA is still needed by {names}"),
+            Self::OtherKey(file) => {
+                format!("{} is the key of another certificate, not of this request", file.display())
+            }
+            Self::OtherAuthority(dir) => {
+                format!("{} belongs to another CA than the invitation", dir.display())
+            }
+            Self::NameTaken(dir) => {
+                format!("{} has another certificate of this name", dir.display())
+            }
+            Self::Revoked(name) => {
+                format!("the certificate of '{name}' is revoked, and its key is not here")
+            }
+            Self::Crypto(error) => format!("cannot make a certificate: {error}"),
+            Self::Tls(error) => format!("cannot use the new certificate: {error}"),
+        }
+    }
+
+    fn remedy(&self) -> Option<String> {
+        let remedy = match self {
+            Self::IsAuthority(error) => return error.remedy(),
+            Self::Publish(error) => return error.remedy(),
+            Self::Load(error) => return error.remedy(),
+            Self::Validity(_) => "choose another validity",
+            Self::OutOfTime { .. } => "check the clock, or make a new CA with 'quorate certs ca'",
+            Self::Rollover { cas: 2.. } => "end it with 'quorate certs rollover --finish' first",
+            Self::Rollover { .. } => "'quorate certs rollover' begins one",
+            Self::StillOld { .. } => {
+                "first renew these certificates with 'quorate certs renew', and copy them to the \
+                 machines that use them"
+            }
+            Self::OtherKey(_) => {
+                "renew that certificate with 'quorate certs renew', or remove the key and sign \
+                 again"
+            }
+            Self::OtherAuthority(_) => "use another directory",
+            Self::NameTaken(_) => "choose another name",
+            Self::Revoked(_) => {
+                "make a new key where it is used, with 'quorate certs request --force', and sign \
+                 that request"
+            }
+            _ => return None,
+        };
+        Some(remedy.to_owned())
+    }
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject};
 
 use crate::{
     Credentials, Identity,
+    advised::Advised,
     identity::parse_der,
     load::MAX_FILE,
     validity::{Moment, Validity},
@@ -178,9 +179,9 @@ impl fmt::Debug for Invitation {
 /// Why an invitation cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+#[error("{}", self.message())]
 pub enum InvitationError {
     /// Its file cannot be read.
-    #[error("cannot read the invitation {}: {source}", file.display())]
     Unreadable {
         /// The path of the file.
         file: PathBuf,
@@ -188,22 +189,44 @@ pub enum InvitationError {
         source: io::Error,
     },
     /// An invitation was given as the name of a file.
-    #[error(
-        "an invitation is a secret, and other users can read a command line; help: save it in a file, and give the name of that file"
-    )]
     InPlaceOfFile,
     /// The text is something else.
-    #[error(
-        "this is not an invitation; help: save the output of 'quorate invite', which is one line that begins with '{PREFIX}'"
-    )]
     Foreign,
     /// The text was cut or changed.
-    #[error("the invitation was truncated or modified; help: copy all of it again")]
     Damaged,
     /// Peers would refuse its certificate.
-    #[error(
-        "the invitation cannot be used ({}); help: check this machine's clock, or make another with 'quorate invite'",
-        with_dates(.0)
-    )]
     NotAccepted(#[from] rustls::Error),
+}
+
+impl Advised for InvitationError {
+    fn facts(&self) -> String {
+        match self {
+            Self::Unreadable { file, source } => {
+                format!("cannot read the invitation {}: {source}", file.display())
+            }
+            Self::InPlaceOfFile => {
+                "an invitation is a secret, and other users can read a command line".to_owned()
+            }
+            Self::Foreign => "this is not an invitation".to_owned(),
+            Self::Damaged => "the invitation was truncated or modified".to_owned(),
+            Self::NotAccepted(error) => {
+                format!("the invitation cannot be used ({})", with_dates(error))
+            }
+        }
+    }
+
+    fn remedy(&self) -> Option<String> {
+        let remedy = match self {
+            Self::Unreadable { .. } => return None,
+            Self::InPlaceOfFile => "save it in a file, and give the name of that file",
+            Self::Foreign => &format!(
+                "save the output of 'quorate invite', which is one line that begins with '{PREFIX}'"
+            ),
+            Self::Damaged => "copy all of it again",
+            Self::NotAccepted(_) => {
+                "check this machine's clock, or make another with 'quorate invite'"
+            }
+        };
+        Some(remedy.to_owned())
+    }
 }

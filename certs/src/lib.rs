@@ -22,6 +22,8 @@
 //! P-256, which browsers accept. A CA in memory uses Ed25519, whose signatures have a fixed length,
 //! so that simulations are repeatable.
 
+#[doc(hidden)]
+pub mod advised;
 #[cfg(feature = "authority")]
 pub mod authority;
 pub mod credentials;

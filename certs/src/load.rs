@@ -14,6 +14,7 @@ use rustls::{CertificateError, InconsistentKeys};
 use rustls_pki_types::pem::{self, PemObject, SectionKind};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
+use crate::advised::Advised;
 use crate::credentials::Credentials;
 use crate::files::{CA_CERT, CA_KEY, LEAF_CERT, LEAF_KEY};
 use crate::identity::{Identity, IdentityError, Kind, cluster_of, parse_der};
@@ -349,13 +350,12 @@ fn remake_hint(dir: &Path, identity: &Identity) -> String {
     }
 }
 
-/// Why certificates cannot be used. Each message is one line, with its remedy after `help:`. The
-/// client and the command show that part separately.
+/// Why certificates cannot be used. Each message is one line, with its remedy after `help:`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+#[error("{}", self.message())]
 pub enum LoadError {
     /// A file is not there.
-    #[error("missing {}; help: {hint}", file.display())]
     Missing {
         /// The path of the file.
         file: PathBuf,
@@ -363,7 +363,6 @@ pub enum LoadError {
         hint: String,
     },
     /// A file cannot be read.
-    #[error("cannot read {}: {source}", file.display())]
     Unreadable {
         /// The path of the file.
         file: PathBuf,
@@ -371,7 +370,6 @@ pub enum LoadError {
         source: io::Error,
     },
     /// A file does not have the expected content.
-    #[error("{} cannot be used: {why}; help: restore it or make it again with 'quorate certs'", file.display())]
     Damaged {
         /// The path of the file.
         file: PathBuf,
@@ -379,7 +377,6 @@ pub enum LoadError {
         why: String,
     },
     /// Key and certificate were not made together.
-    #[error("{} is not the key of {}; help: {hint}", key.display(), cert.display())]
     KeyMismatch {
         /// The key.
         key: PathBuf,
@@ -389,7 +386,6 @@ pub enum LoadError {
         hint: String,
     },
     /// The certificate was signed by a different CA.
-    #[error("{} was not signed by the CA in {}; help: take both from the same 'quorate certs' directory", cert.display(), ca.display())]
     OtherAuthority {
         /// The certificate.
         cert: PathBuf,
@@ -397,7 +393,6 @@ pub enum LoadError {
         ca: PathBuf,
     },
     /// The CA and the certificate belong to different clusters.
-    #[error("{} is the CA of cluster '{cluster}', but the certificate beside it is {identity}; help: take both from the same 'quorate certs' directory", file.display())]
     OtherCluster {
         /// The CA's file.
         file: PathBuf,
@@ -407,13 +402,11 @@ pub enum LoadError {
         identity: Identity,
     },
     /// The CA's file holds a certificate that is not allowed to sign other certificates.
-    #[error("{} is not a CA certificate; help: copy ca.crt from the CA's directory", file.display())]
     NotAnAuthority {
         /// The path of the file.
         file: PathBuf,
     },
     /// The certificate has expired.
-    #[error("{} expired on {not_after}; help: check this machine's clock, or {hint}", file.display())]
     Expired {
         /// The path of the file.
         file: PathBuf,
@@ -423,7 +416,6 @@ pub enum LoadError {
         hint: String,
     },
     /// The certificate was revoked.
-    #[error("{} was revoked; help: {hint}", file.display())]
     Revoked {
         /// The path of the file.
         file: PathBuf,
@@ -431,7 +423,6 @@ pub enum LoadError {
         hint: String,
     },
     /// The file of an invitation was replaced by one that cannot be used.
-    #[error("{}: {source}", file.display())]
     Invitation {
         /// The path of the file.
         file: PathBuf,
@@ -439,7 +430,6 @@ pub enum LoadError {
         source: Box<crate::InvitationError>,
     },
     /// The certificate in use was replaced by that of another holder.
-    #[error("{} is for {is}, but this process is {was}; help: restart it to use the new identity", file.display())]
     OtherHolder {
         /// The path of the file.
         file: PathBuf,
@@ -450,14 +440,12 @@ pub enum LoadError {
     },
     /// The invitation in use was replaced by a new one, which trusts none of the CAs of the old
     /// one.
-    #[error("{} is from another CA than the invitation in use, and may be for another cluster; help: restart this process to use it", file.display())]
     OtherInviter {
         /// The path of the file.
         file: PathBuf,
     },
     /// The certificate is not valid yet, which more likely means a wrong clock than a wrong
     /// certificate.
-    #[error("{} is valid only from {not_before}, but this machine's clock says {now}; help: set this machine's clock", file.display())]
     NotYetValid {
         /// The path of the file.
         file: PathBuf,
@@ -467,7 +455,6 @@ pub enum LoadError {
         now: Moment,
     },
     /// The certificate does not name a valid identity.
-    #[error("{}: {source}; help: make it with 'quorate certs'", file.display())]
     Identity {
         /// The path of the file.
         file: PathBuf,
@@ -476,7 +463,6 @@ pub enum LoadError {
     },
     /// Peers would refuse the certificate for a reason that no other variant covers, such as a
     /// missing key usage.
-    #[error("peers would not accept {}: {source}; help: {hint}", file.display())]
     NotAccepted {
         /// The path of the file.
         file: PathBuf,
@@ -485,6 +471,71 @@ pub enum LoadError {
         /// Advice on how to fix the problem.
         hint: String,
     },
+}
+
+impl Advised for LoadError {
+    fn facts(&self) -> String {
+        match self {
+            Self::Missing { file, .. } => format!("missing {}", file.display()),
+            Self::Unreadable { file, source } => {
+                format!("cannot read {}: {source}", file.display())
+            }
+            Self::Damaged { file, why } => format!("{} cannot be used: {why}", file.display()),
+            Self::KeyMismatch { key, cert, .. } => {
+                format!("{} is not the key of {}", key.display(), cert.display())
+            }
+            Self::OtherAuthority { cert, ca } => {
+                format!("{} was not signed by the CA in {}", cert.display(), ca.display())
+            }
+            Self::OtherCluster { file, cluster, identity } => format!(
+                "{} is the CA of cluster '{cluster}', but the certificate beside it is {identity}",
+                file.display()
+            ),
+            Self::NotAnAuthority { file } => format!("{} is not a CA certificate", file.display()),
+            Self::Expired { file, not_after, .. } => {
+                format!("{} expired on {not_after}", file.display())
+            }
+            Self::Revoked { file, .. } => format!("{} was revoked", file.display()),
+            Self::Invitation { file, source } => format!("{}: {}", file.display(), source.facts()),
+            Self::OtherHolder { file, was, is } => {
+                format!("{} is for {is}, but this process is {was}", file.display())
+            }
+            Self::OtherInviter { file } => format!(
+                "{} is from another CA than the invitation in use, and may be for another cluster",
+                file.display()
+            ),
+            Self::NotYetValid { file, not_before, now } => format!(
+                "{} is valid only from {not_before}, but this machine's clock says {now}",
+                file.display()
+            ),
+            Self::Identity { file, source } => format!("{}: {source}", file.display()),
+            Self::NotAccepted { file, source, .. } => {
+                format!("peers would not accept {}: {source}", file.display())
+            }
+        }
+    }
+
+    fn remedy(&self) -> Option<String> {
+        let remedy = match self {
+            Self::Unreadable { .. } => return None,
+            Self::Invitation { source, .. } => return source.remedy(),
+            Self::Missing { hint, .. }
+            | Self::KeyMismatch { hint, .. }
+            | Self::Revoked { hint, .. }
+            | Self::NotAccepted { hint, .. } => hint.as_str(),
+            Self::Expired { hint, .. } => &format!("check this machine's clock, or {hint}"),
+            Self::Damaged { .. } => "restore it or make it again with 'quorate certs'",
+            Self::OtherAuthority { .. } | Self::OtherCluster { .. } => {
+                "take both from the same 'quorate certs' directory"
+            }
+            Self::NotAnAuthority { .. } => "copy ca.crt from the CA's directory",
+            Self::OtherHolder { .. } => "restart it to use the new identity",
+            Self::OtherInviter { .. } => "restart this process to use it",
+            Self::NotYetValid { .. } => "set this machine's clock",
+            Self::Identity { .. } => "make it with 'quorate certs'",
+        };
+        Some(remedy.to_owned())
+    }
 }
 
 impl LoadError {

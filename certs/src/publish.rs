@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_segment::disk::{self, Disk, SystemDisk};
 
+use crate::advised::Advised;
+
 /// What to do about files that are already there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Existing {
@@ -45,18 +47,30 @@ impl<'a> NewFile<'a> {
 /// Why nothing, or not everything, was written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+#[error("{}", self.message())]
 pub enum PublishError {
     /// A file of that name is there.
-    #[error("{} already exists; help: --force replaces it", .0.display())]
     Exists(PathBuf),
     /// The file system returned an error.
-    #[error("cannot write {}: {source}", file.display())]
     Io {
         /// What was being written.
         file: PathBuf,
         /// The I/O error.
         source: io::Error,
     },
+}
+
+impl Advised for PublishError {
+    fn facts(&self) -> String {
+        match self {
+            Self::Exists(file) => format!("{} already exists", file.display()),
+            Self::Io { file, source } => format!("cannot write {}: {source}", file.display()),
+        }
+    }
+
+    fn remedy(&self) -> Option<String> {
+        matches!(self, Self::Exists(_)).then(|| "--force replaces it".to_owned())
+    }
 }
 
 /// Writes all `files` into `dir`, which is made if need be, in the order given.

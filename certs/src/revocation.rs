@@ -17,6 +17,7 @@ use rustls_pki_types::{AlgorithmIdentifier, CertificateDer};
 use x509_parser::prelude::X509Certificate;
 use x509_parser::revocation_list::CertificateRevocationList;
 
+use crate::advised::Advised;
 use crate::identity::parse_der;
 use crate::load::{self, LoadError, damaged, pem_fault};
 
@@ -80,11 +81,24 @@ impl fmt::Display for Serial {
 
 /// The refusal to revoke the serial number of a trusted CA.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error(
-    "{0} is the serial number of a CA, and revoking it would lock nobody out, so nothing was revoked; help: give the first serial \
-     that 'quorate certs show' prints for the holder's directory, or replace the CA with 'quorate certs rollover'"
-)]
+#[error("{}", self.message())]
 pub struct IsAuthority(pub Serial);
+
+impl Advised for IsAuthority {
+    fn facts(&self) -> String {
+        format!(
+            "{} is the serial number of a CA, and revoking it would lock nobody out, so nothing \
+             was revoked",
+            self.0
+        )
+    }
+
+    fn remedy(&self) -> Option<String> {
+        let remedy = "give the first serial that 'quorate certs show' prints for the holder's \
+                      directory, or replace the CA with 'quorate certs rollover'";
+        Some(remedy.to_owned())
+    }
+}
 
 /// The revoked serial numbers. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

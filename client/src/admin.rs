@@ -83,7 +83,7 @@ pub use self::{
 use crate::{
     config::deadline_in,
     core::{ClientCore, cluster},
-    error::Error,
+    error::{Error, Explanation},
 };
 
 /// The largest answer of a single node, in bytes.
@@ -175,11 +175,12 @@ impl fmt::Debug for Admin<'_> {
 fn node_error(name: &str, error: RequestError) -> Error {
     match error {
         RequestError::Failure(failure) => {
-            Error::refused(failure.code, format!("node {name}: {}", failure.detail))
+            let why = Explanation::from_node(&failure.detail);
+            Error::refused(failure.code, why.map_facts(|facts| format!("node {name}: {facts}")))
         }
         other if !other.retryable() => {
             Error::refused(other.code(), format!("node {name}: {other}"))
         }
-        other => Error::Unreachable { seeds: format!("node {name}"), reason: other.to_string() },
+        other => Error::unreachable(format!("node {name}"), other.to_string()),
     }
 }

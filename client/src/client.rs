@@ -27,6 +27,7 @@ use crate::{
     admin::Admin,
     core::{ClientCore, cluster},
     error::Error,
+    error::Explanation,
     read::{
         self, StoredRows,
         run::{TimeLimit, WAIT_FOR_MAJORITY},
@@ -164,6 +165,13 @@ impl Client {
     /// ```
     #[must_use]
     pub fn cannot_write(&self, level: Level) -> Option<String> {
+        self.write_obstacle(level).map(|why| format!("{why:#}"))
+    }
+
+    /// Like [`Self::cannot_write`], with the advice as values.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn write_obstacle(&self, level: Level) -> Option<Explanation> {
         cluster::cannot_write(&self.core, level)
     }
 }

@@ -66,7 +66,7 @@ use self::{
 pub(crate) use self::{hedge::HedgeOptions, ranking::HealthRank, read_order::ReadOrder};
 use crate::{
     config::ClientConfig,
-    error::{Advice, Error},
+    error::{Error, Explanation},
 };
 
 pub(crate) struct ClientCore {
@@ -235,12 +235,12 @@ impl ClientCore {
     }
 
     fn unreached(&self) -> Error {
-        let silent = || Advice::attach("no answer", self.advice_for_all());
+        let silent = || Explanation::new("no answer").advise(self.advice_for_all());
         let failure = || self.with_expiry(self.last_failure().unwrap_or_else(silent));
         let reason = self.lockout().unwrap_or_else(failure);
         let seeds =
             self.seeds.iter().map(|seed| self.with_local(seed)).collect::<Vec<_>>().join(",");
-        Error::Unreachable { seeds, reason }
+        Error::unreachable(seeds, reason)
     }
 
     /// The name of a node, for messages.

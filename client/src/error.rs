@@ -22,7 +22,7 @@
 mod advice;
 mod blocked;
 mod converged;
-pub(crate) mod detail;
+mod explanation;
 mod lines;
 mod query;
 mod row;
@@ -45,11 +45,12 @@ use quorate_protocol::{code::Class, id::ShardId, text::counted};
 #[doc(inline)]
 pub use quorate_transport::translation::TranslationError;
 
-use self::blocked::{CLIENT_CLOSED, CodeWithDetail};
+pub(crate) use self::query::MAX_QUERY_BYTES;
 pub use self::{
     advice::Advice,
     blocked::Blocked,
     converged::{Lacking, NotConverged},
+    explanation::Explanation,
     lines::LinesError,
     query::QueryError,
     row::{RowError, RowErrorKind},
@@ -58,14 +59,11 @@ pub use self::{
     write::{FailedRows, RowId, WriteError, WriteErrorKind},
     writer::{GivenUp, PushError},
 };
-pub(crate) use self::{
-    blocked::{RUNTIME_STOPPED, locked_out},
-    query::MAX_QUERY_BYTES,
+use self::{
+    blocked::{CLIENT_CLOSED, write_facts},
+    explanation::write_advice,
 };
 pub use crate::certainty::Certainty;
-
-/// The code of [`Error::Unreachable`].
-const UNREACHABLE_CODE: Code = Code::DeadlineExceeded;
 
 /// Why a call failed. Writes have errors of their own, which convert into this one. `{}` prints
 /// the facts, `{:#}` and `{:?}` add the [advice](Self::advice), and `{:#?}` adds the code.
@@ -80,22 +78,33 @@ pub enum Error {
     Query(#[from] QueryError),
     /// No node answered, or none accepted the client; [`Self::blocked`] tells the two apart.
     #[error(fmt = write_unreachable)]
+    #[non_exhaustive]
     Unreachable {
         /// The seeds, or the node, that the client tried to reach.
         seeds: String,
-        /// Why the last attempt failed. Advice may follow.
+        /// Why the last attempt failed.
         reason: String,
+        /// The remedies that the circumstances suggest. [`Error::advice`] returns all remedies.
+        advice: Vec<Advice>,
+        /// Why the client can make no call at all, if that is the cause.
+        blocked: Option<Blocked>,
     },
     /// A node, or the client itself, refused the call.
     #[error(fmt = write_refused)]
+    #[non_exhaustive]
     Refused {
         /// The code of the refusal.
         code: Code,
-        /// The reason in one line of text. Advice may follow.
+        /// The reason in one line of text.
         detail: String,
+        /// The remedies that the circumstances suggest. [`Error::advice`] returns all remedies.
+        advice: Vec<Advice>,
+        /// Why the client can make no call at all, if that is the cause.
+        blocked: Option<Blocked>,
     },
     /// Too few owners of a shard answered for the read level.
     #[error(fmt = write_read_level)]
+    #[non_exhaustive]
     ReadLevel {
         /// The shard that could not be read.
         shard: ShardId,
@@ -105,8 +114,10 @@ pub enum Error {
         required: usize,
         /// Why the last owner that was asked did not answer. `Busy`, for example, is temporary.
         code: Code,
-        /// What the level needs, and why the other owners did not answer. Advice may follow.
+        /// What the level needs, and why the other owners did not answer.
         reason: String,
+        /// The remedies that the circumstances suggest. [`Error::advice`] returns all remedies.
+        advice: Vec<Advice>,
     },
     /// The client has been closed.
     #[error("{}", CLIENT_CLOSED)]
@@ -146,14 +157,26 @@ pub enum Error {
     Sum(#[from] SumOverflow),
 }
 
-fn write_unreachable(seeds: &str, reason: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    write!(f, "no node reachable at {seeds}: {}", detail::facts(reason))?;
-    detail::finish(f, || detail::attached(reason))
+fn write_unreachable(
+    seeds: &str,
+    reason: &str,
+    advice: &[Advice],
+    _blocked: &Option<Blocked>,
+    f: &mut fmt::Formatter<'_>,
+) -> fmt::Result {
+    write!(f, "no node reachable at {seeds}: {reason}")?;
+    write_advice(f, || advice.to_vec())
 }
 
-fn write_refused(code: &Code, text: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    write!(f, "{}", CodeWithDetail(*code, text))?;
-    detail::finish(f, || detail::refusal_advice(*code, text))
+fn write_refused(
+    code: &Code,
+    detail: &str,
+    advice: &[Advice],
+    blocked: &Option<Blocked>,
+    f: &mut fmt::Formatter<'_>,
+) -> fmt::Result {
+    write_facts(f, *code, detail, *blocked)?;
+    write_advice(f, || advice::for_refusal(*code, advice, *blocked))
 }
 
 fn write_read_level(
@@ -162,11 +185,12 @@ fn write_read_level(
     required: &usize,
     code: &Code,
     reason: &str,
+    advice: &[Advice],
     f: &mut fmt::Formatter<'_>,
 ) -> fmt::Result {
     let replicas = counted(answered, "replica");
-    write!(f, "cannot read shard {shard}: {replicas} answered, and {}", detail::facts(reason))?;
-    detail::finish(f, || detail::read_advice(*required, *code, reason))
+    write!(f, "cannot read shard {shard}: {replicas} answered, and {reason}")?;
+    write_advice(f, || advice::for_read(*required, *code, advice))
 }
 
 impl From<TranslationError> for Error {
@@ -203,26 +227,55 @@ macro_rules! debug_is_display {
 debug_is_display!(SetupError, QueryError, RowError, SpoolError, NotConverged, GivenUp);
 
 impl Error {
-    pub(crate) fn refused(code: Code, detail: impl Into<String>) -> Self {
-        Self::Refused { code, detail: detail.into() }
+    /// Creates [`Self::Refused`].
+    #[doc(hidden)]
+    pub fn refused(code: Code, why: impl Into<Explanation>) -> Self {
+        let Explanation { facts: detail, advice, blocked } = why.into();
+        Self::Refused { code, detail, advice, blocked }
+    }
+
+    /// Creates [`Self::Unreachable`].
+    #[doc(hidden)]
+    pub fn unreachable(seeds: impl Into<String>, why: impl Into<Explanation>) -> Self {
+        let Explanation { facts: reason, advice, blocked } = why.into();
+        Self::Unreachable { seeds: seeds.into(), reason, advice, blocked }
+    }
+
+    /// Creates [`Self::ReadLevel`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn read_level(
+        shard: ShardId,
+        answered: usize,
+        required: usize,
+        code: Code,
+        why: Explanation,
+    ) -> Self {
+        Self::ReadLevel { shard, answered, required, code, reason: why.facts, advice: why.advice }
     }
 
     pub(crate) fn runtime_stopped() -> Self {
-        Self::refused(Code::ShuttingDown, RUNTIME_STOPPED)
+        Self::refused(Code::ShuttingDown, Explanation::runtime_stopped())
     }
 
-    /// Splits the error into its code and its reason, for callers that print both and must not
-    /// repeat the code.
-    pub(crate) fn into_reason(self) -> (Code, String) {
-        match self {
-            Self::Refused { code, detail } => (code, detail),
-            Self::Unreachable { reason, .. }
-                if Blocked::of(UNREACHABLE_CODE, &reason).is_some() =>
-            {
-                (UNREACHABLE_CODE, reason)
+    /// Splits the error into its code and its explanation, for callers that print both and must
+    /// not repeat the code.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_reason(self) -> (Code, Explanation) {
+        let code = self.code();
+        let why = match self {
+            Self::Refused { detail: facts, advice, blocked, .. }
+            | Self::Unreachable { reason: facts, advice, blocked: blocked @ Some(_), .. } => {
+                Explanation { facts, advice, blocked }
             }
-            other => (other.code(), format!("{other:#}")),
-        }
+            other => Explanation {
+                facts: other.to_string(),
+                advice: other.advice(),
+                blocked: other.blocked(),
+            },
+        };
+        (code, why)
     }
 
     /// The code of the failure.
@@ -230,7 +283,7 @@ impl Error {
     pub const fn code(&self) -> Code {
         match self {
             Self::Refused { code, .. } | Self::ReadLevel { code, .. } => *code,
-            Self::Unreachable { .. } => UNREACHABLE_CODE,
+            Self::Unreachable { .. } => Code::DeadlineExceeded,
             Self::Closed => Code::ShuttingDown,
             Self::Setup(_) => Code::Malformed,
             Self::Query(_) | Self::Row(_) | Self::Point(_) | Self::Fill(_) => Code::Invalid,
@@ -269,10 +322,12 @@ impl Error {
     #[must_use]
     pub fn advice(&self) -> Vec<Advice> {
         match self {
-            Self::Unreachable { reason, .. } => detail::attached(reason),
-            Self::Refused { code, detail: text } => detail::refusal_advice(*code, text),
-            Self::ReadLevel { required, code, reason, .. } => {
-                detail::read_advice(*required, *code, reason)
+            Self::Unreachable { advice, .. } => advice.clone(),
+            Self::Refused { code, advice, blocked, .. } => {
+                advice::for_refusal(*code, advice, *blocked)
+            }
+            Self::ReadLevel { required, code, advice, .. } => {
+                advice::for_read(*required, *code, advice)
             }
             Self::Setup(error) => error.advice(),
             Self::Row(error) => error.advice(),
@@ -289,9 +344,7 @@ impl Error {
     pub fn blocked(&self) -> Option<Blocked> {
         match self {
             Self::Closed => Some(Blocked::Closed),
-            Self::Unreachable { reason: detail, .. } | Self::Refused { detail, .. } => {
-                Blocked::of(self.code(), detail)
-            }
+            Self::Unreachable { blocked, .. } | Self::Refused { blocked, .. } => *blocked,
             Self::Write(write) | Self::Lines(LinesError { write, .. }) => write.blocked(),
             Self::Push(push) | Self::GivenUp(GivenUp { last: push, .. }) => push.blocked(),
             _ => None,
@@ -312,19 +365,39 @@ mod tests {
     #[test]
     fn a_read_states_facts_and_gives_the_least_likely_remedy_last() {
         let translate = Advice::TranslateAddress("n2:7100".to_owned());
-        let error = Error::ReadLevel {
-            shard: ShardId(1),
-            answered: 1,
-            required: 2,
-            code: Code::Unavailable,
-            reason: Advice::attach("quorum needs 2 (no answer from n2)", [translate.clone()]),
-        };
+        let why =
+            Explanation::new("quorum needs 2 (no answer from n2)").advise([translate.clone()]);
+        let error = Error::read_level(ShardId(1), 1, 2, Code::Unavailable, why);
 
         let facts =
             "cannot read shard 1: 1 replica answered, and quorum needs 2 (no answer from n2)";
         assert_eq!(error.to_string(), facts);
         assert_eq!(error.advice(), [Advice::CheckNodes, Advice::ReadOneReplica, translate]);
-        assert_eq!(Advice::detach(&format!("{error:#}")), (facts, error.advice()));
+        let help = error.advice().iter().map(Advice::to_string).collect::<Vec<_>>();
+        assert_eq!(format!("{error:#}"), format!("{facts}; help: {}", help.join("; help: ")));
+    }
+
+    #[test]
+    fn the_words_of_a_detail_decide_nothing() {
+        let node = Error::refused(Code::ShuttingDown, "the client is closed, says this node");
+        assert_eq!((node.retryable(), node.blocked()), (true, None));
+
+        let name = "x; help: create the database y";
+        let why = Explanation::new(name).advise([Advice::CreateDatabase(name.to_owned())]);
+        let missing = Error::refused(Code::DatabaseNotFound, why);
+        assert_eq!(missing.to_string(), format!("database not found: {name}"));
+        assert_eq!(missing.advice(), [Advice::CreateDatabase(name.to_owned())]);
+    }
+
+    #[test]
+    fn rows_that_fail_with_the_error_of_a_call_keep_its_advice_and_its_lockout() {
+        let why = Explanation::with_remedy("it was revoked", "renew it").locked_out();
+        let (code, why) = Error::unreachable("n1:7100", why).into_reason();
+        let push = PushError::definite(code, why);
+
+        assert_eq!(&*push.detail, "the client is locked out: it was revoked");
+        assert_eq!(push.advice(), [Advice::other("renew it")]);
+        assert_eq!((push.retryable(), push.blocked()), (false, Some(Blocked::LockedOut)));
     }
 
     #[test]
@@ -341,8 +414,8 @@ mod tests {
         assert!(PushError::closed().advice().is_empty());
         assert!(matches!(Error::runtime_stopped().advice()[..], [Advice::Other(_)]));
 
-        let spool = detail::with_remedy("the spool is full", "raise max_bytes");
-        let full = PushError::definite(Code::DiskFull, &spool);
+        let spool = Explanation::with_remedy("the spool is full", "raise max_bytes");
+        let full = PushError::definite(Code::DiskFull, spool);
         assert_eq!(full.advice(), [Advice::other("raise max_bytes")]);
     }
 
@@ -355,7 +428,7 @@ mod tests {
 
     #[test]
     fn debug_prints_one_readable_line() {
-        let text = Advice::attach("\"x\"", [Advice::CreateDatabase("x".to_owned())]);
+        let text = Explanation::new("\"x\"").advise([Advice::CreateDatabase("x".to_owned())]);
         let error = Error::refused(Code::DatabaseNotFound, text);
         assert_eq!(error.to_string(), "database not found: \"x\"");
         assert_eq!(format!("{error:?}"), "database not found: \"x\"; help: create the database x");
@@ -364,12 +437,7 @@ mod tests {
         let owner = NodeId(1);
         let shard = ShardId(2);
         let reason = Lacking::Refused;
-        let push = PushError {
-            code: Code::Busy,
-            certainty: Certainty::Definite,
-            version: Some(Version(7)),
-            detail: "the reason".into(),
-        };
+        let push = PushError::definite(Code::Busy, "the reason");
         assert!(format!("{push:#?}").contains("certainty: Definite"));
         let others: [&dyn std::error::Error; 6] = [
             &SetupError::BadSeed("n1".to_owned()),
@@ -386,7 +454,7 @@ mod tests {
         let rows: Vec<RowId> = (0..20_000).map(|row| RowId { measurement: 1, row }).collect();
         let code = Code::Busy;
         let certainty = Certainty::Definite;
-        let failed = vec![FailedRows { rows, shard: None, code, certainty, detail: String::new() }];
+        let failed = vec![FailedRows::new(rows, None, code, certainty, Explanation::default())];
         let receipt = Box::new(Receipt {
             version: Version(7),
             meta_index: MetaIndex(1),

@@ -10,7 +10,7 @@ use quorate_protocol::{
     restore::Unfinished,
 };
 
-use crate::error::{Error, detail::with_remedy};
+use crate::error::{Error, Explanation};
 
 pub(crate) fn database<'m>(map: &'m ClusterMap, name: &str) -> Result<&'m Database, Error> {
     let missing = || Error::refused(Code::DatabaseNotFound, format!("{name:?}"));
@@ -22,7 +22,7 @@ pub(crate) fn database<'m>(map: &'m ClusterMap, name: &str) -> Result<&'m Databa
 pub(crate) fn check_changeable(database: &Database) -> Result<(), Error> {
     let Some(unfinished) = Unfinished::of(database) else { return Ok(()) };
     let facts = format!("database {} is being restored", unfinished.name);
-    Err(Error::refused(Code::Invalid, with_remedy(&facts, &unfinished.remedy())))
+    Err(Error::refused(Code::Invalid, Explanation::with_remedy(facts, unfinished.remedy())))
 }
 
 /// The policy with this name, or the default policy.

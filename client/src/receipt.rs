@@ -72,6 +72,7 @@ impl CopyState {
 
 /// One owner's copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct OwnerCopy {
     /// The owner.
     pub owner: NodeId,
@@ -81,6 +82,7 @@ pub struct OwnerCopy {
 
 /// One part: the rows of a write that belong to one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PartReceipt {
     /// Identifies the part. It stays the same when the part is sent again.
     pub batch: BatchId,
@@ -102,6 +104,7 @@ pub struct PartReceipt {
 
 /// Points that the client left out because they were already past their policy's retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Dropped {
     /// Number of points.
     pub points: usize,
@@ -130,6 +133,7 @@ impl Dropped {
 /// The result of a write. Formatting it with `{}` or `{:?}` prints one line, and `{:#?}` prints all
 /// details.
 #[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Receipt {
     /// The version of the written rows. Some rows may have been given a higher version to win over
     /// an earlier write. This field then has the highest version that was used.

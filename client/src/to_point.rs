@@ -62,8 +62,7 @@ pub trait ToPoint {
     /// The point, if the type has a time.
     ///
     /// # Errors
-    /// As [`PointBuilder::at`]. For an error that also names the invalid field or tag, use a
-    /// `Writer` or [`PointBuilder::finish`].
+    /// As [`PointBuilder::at`].
     fn to_point(&self) -> Result<Point, PointError>
     where
         Self: PointTime,

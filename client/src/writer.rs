@@ -71,7 +71,7 @@ use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
     core::ClientCore,
-    error::{RowId, SpoolError, detail::with_remedy},
+    error::{Explanation, RowId, SpoolError},
     spool::{Spool, SpoolOwner, SpoolReplay, SpoolStats, SpoolStore},
     write::target::TargetDatabase,
 };
@@ -302,7 +302,7 @@ impl Writer {
         if point.is_err() {
             self.shared.counters.invalid.fetch_add(1, Ordering::Relaxed);
         }
-        point.map_err(|error| PushError::definite(Code::Invalid, &error.to_string()))
+        point.map_err(|error| PushError::definite(Code::Invalid, error.to_string()))
     }
 
     /// The timestamp for a point that has none, in nanoseconds since the Unix epoch.
@@ -520,6 +520,7 @@ impl Drop for SharedWriterState {
 }
 
 fn full() -> PushError {
-    let detail = with_remedy("the writer's budget is full", "wait or raise budget_bytes");
-    PushError::definite(Code::Busy, &detail)
+    let detail =
+        Explanation::with_remedy("the writer's budget is full", "wait or raise budget_bytes");
+    PushError::definite(Code::Busy, detail)
 }

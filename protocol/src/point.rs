@@ -86,11 +86,11 @@ pub enum PointError {
         /// The type of the value.
         given: FieldType,
     },
-    /// The value of the field with this name is NaN or infinite. [`PointBuilder::finish`] returns
+    /// The value of the field with this name is NaN or infinite. [`PointBuilder::at`] returns
     /// this instead of [`Self::NotFinite`].
     #[error("the value of field \"{}\" is not a finite number; leave the field out", .0.escape_ascii())]
     NotFiniteField(Bytes),
-    /// The value of the tag with this key is empty. [`PointBuilder::finish`] returns this instead
+    /// The value of the tag with this key is empty. [`PointBuilder::at`] returns this instead
     /// of [`Self::Empty`].
     #[error("empty tag value of \"{}\"; leave the tag out", .0.escape_ascii())]
     EmptyTag(Bytes),
@@ -233,32 +233,17 @@ impl PointBuilder {
         self.at(time::unix_ns(time))
     }
 
-    /// Finishes the point at a time in nanoseconds since the Unix epoch. Unlike [`Self::at`], it
-    /// names the field or the tag in the error for a NaN, an infinity or an empty tag value.
-    ///
-    /// # Errors
-    /// Returns the first rule that the point breaks.
-    pub fn finish(self, time: i64) -> Result<Point, PointError> {
-        let name =
-            |names: &[u8], range: &Range<usize>| Bytes::copy_from_slice(&names[range.clone()]);
-        if let Some((key, _)) = self.tags.iter().find(|(_, value)| value.is_empty()) {
-            return Err(PointError::EmptyTag(name(&self.tag_names, key)));
-        }
-        let is_wrong = |value: &Value| matches!(value, Value::Float(float) if !float.is_finite());
-        if let Some((field, _)) = self.fields.iter().find(|(_, value)| is_wrong(value)) {
-            return Err(PointError::NotFiniteField(name(&self.field_names, field)));
-        }
-        self.at(time)
-    }
-
     /// Finishes the point at a time in nanoseconds since the Unix epoch.
     ///
     /// # Errors
-    /// Returns the first rule that the point breaks. [`Self::finish`] also names the field or the
-    /// tag whose value breaks it.
+    /// Returns the first rule that the point breaks. The error names a field whose value is NaN or
+    /// infinite, and a tag whose value is empty.
     pub fn at(self, time: i64) -> Result<Point, PointError> {
         check_time(time)?;
         let name = |range: &Range<usize>| &self.tag_names[range.clone()];
+        if let Some((key, _)) = self.tags.iter().find(|(_, value)| value.is_empty()) {
+            return Err(PointError::EmptyTag(Bytes::copy_from_slice(name(key))));
+        }
         let tags = self.tags.iter().map(|(key, value)| (name(key), name(value)));
         let key = key::series_key(&self.measurement, &tags.collect::<Vec<_>>())?;
         if self.fields.is_empty() {
@@ -276,7 +261,10 @@ impl PointBuilder {
         for (name, value) in &fields {
             key::check_field_name(name)?;
             check_key_len(key.len(), name.len())?;
-            check_value(value.as_ref())?;
+            check_value(value.as_ref()).map_err(|error| match error {
+                PointError::NotFinite => PointError::NotFiniteField(name.clone()),
+                other => other,
+            })?;
         }
         Ok(Point { key: key.into(), fields, time })
     }

@@ -8,13 +8,12 @@ use quorate_client::{
     Query,
     admin::DeleteQuery,
     read::{Column, Row, Rows, Tags},
-    subscribe::{Event, Gap, GapReason},
     write::LineOptions,
 };
 use quorate_influxql::{Bound, Context, Engine, InfluxQl, Limits, format::write_time, parse};
 use quorate_protocol::{
     batch::{Presence, Values},
-    id::{FieldId, ShardId},
+    id::FieldId,
 };
 use quorate_tests::harness::{
     cluster::Cluster, dice::Dice, limit::simulated, observe::create_database,
@@ -95,8 +94,6 @@ fn columns_series_windows_and_events_have_their_documented_form() {
         assert_eq!(to_value(Row::split(key, rows)).unwrap(), expected);
         let event = events.next().await.unwrap().unwrap();
         assert_eq!(to_value(&event).unwrap(), json!({"batch": expected}));
-        let gap = Event::Gap(Gap { shard: ShardId(7), reason: GapReason::Slow, missed: Some(3) });
-        assert_eq!(to_string(&gap).unwrap(), r#"{"gap":{"shard":7,"reason":"slow","missed":3}}"#);
 
         let key = client.series(all()).await.unwrap().next().await.unwrap().unwrap();
         let expected = json!({"measurement": "cpu", "tags": tags});

@@ -582,13 +582,19 @@ fn a_slow_consumer_is_told_what_it_missed_and_costs_a_writer_nothing() {
         let mut bytes = 0;
         let mut missed = 0;
         while let Some(event) = stopped.try_next() {
-            match event.unwrap() {
+            let event = event.unwrap();
+            match &event {
                 Event::Batch(batch) => {
                     told += 1;
                     bytes += batch.bytes().len();
                 }
-                Event::Gap(Gap { reason: GapReason::Slow, missed: Some(some), .. }) => {
-                    missed += some
+                Event::Gap(Gap { shard, reason: GapReason::Slow, missed: Some(some), .. }) => {
+                    missed += some;
+                    let gap = format!(r#"{{"shard":{shard},"reason":"slow","missed":{some}}}"#);
+                    assert_eq!(
+                        serde_json::to_string(&event).unwrap(),
+                        format!(r#"{{"gap":{gap}}}"#)
+                    );
                 }
                 other => panic!("{other:?}"),
             }

@@ -80,7 +80,8 @@ async fn ask(
 async fn owner_lacks(client: &Client, receipt: &Receipt, owner: NodeId, reason: Lacking) {
     let (said, took) = ask(client, receipt, 3_600).await;
     let shard = receipt.parts[0].shard;
-    assert_eq!(said, Err(NotConverged { owner, shard, reason }));
+    let said = said.unwrap_err();
+    assert_eq!((said.owner, said.shard, said.reason), (owner, shard, reason));
     assert!(!reason.pending() && took < AT_ONCE, "{took:?}");
 }
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 use quorate_client::{
     Batch, Client, ClusterMap, Code, Error, Level, Point, Receipt, Sent, Version, WriteError,
     WriteOptions,
+    error::Explanation,
     error::{RowId, WriteErrorKind},
 };
 use quorate_protocol::cold::ColdSort;
@@ -270,7 +271,7 @@ impl ClusterStore {
             written.rejected.note_certainty(failed.code, failed.certainty);
             written.rejected.refuse(RefusalCause::of_code(failed.code), points, || {
                 let point = batch.point(row.measurement as usize, row.row);
-                reason(&self.client, to, failed.code, &failed.detail, point.as_ref())
+                reason(&self.client, to, failed.code, failed.explanation(), point.as_ref())
             });
         }
         check_permanent(&error)
@@ -287,12 +288,12 @@ fn reason(
     client: &Client,
     to: &WriteDestination,
     code: Code,
-    detail: &str,
+    why: Explanation,
     point: Option<&Point>,
 ) -> reasons::RejectionReason {
     let map = client.map();
     let own = point.and_then(|point| reasons::of(code, point, TargetPolicy { map: &map, to }));
-    own.unwrap_or_else(|| reasons::RejectionReason::of_cluster(code, detail))
+    own.unwrap_or_else(|| reasons::RejectionReason::of_cluster(code, why))
 }
 
 /// Looks up a destination in a map. `autogen` means the default policy, unless a policy has that

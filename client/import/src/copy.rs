@@ -394,7 +394,7 @@ fn data_refusal_reason(rows: &FailedRows) -> Option<String> {
         Code::FutureTime => Some(FUTURE_TIME_MESSAGE.to_owned()),
         Code::SeriesLimit => Some(SERIES_LIMIT_MESSAGE.to_owned()),
         Code::LimitExceeded | Code::TooLarge | Code::TypeConflict => {
-            Some(format!("{}: {}; {INVALID_VALUE_ADVICE}", rows.code.text(), rows.detail))
+            Some(format!("{}: {:#}; {INVALID_VALUE_ADVICE}", rows.code.text(), rows.explanation()))
         }
         _ => None,
     }

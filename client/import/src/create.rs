@@ -100,8 +100,7 @@ async fn register(client: &Client, name: &str, policy: &PlannedPolicy) -> Result
     let stored_policy =
         database.and_then(|database| database.policy_named(Some(&policy.spec.name)));
     let Some((database, own)) = database.zip(stored_policy) else {
-        let detail = name.to_owned();
-        return Err(quorate_client::Error::Refused { code: Code::DatabaseNotFound, detail }.into());
+        return Err(quorate_client::Error::refused(Code::DatabaseNotFound, name).into());
     };
 
     let is_missing = |map: &ClusterMap, new: &NewField| {

@@ -141,8 +141,7 @@ pub(crate) fn split_temporary_errors<T>(
             Err(error.into())
         }
         Err(error) if error.retryable() => {
-            let detail = error.to_string();
-            Err(quorate_client::Error::Refused { code: Code::Unavailable, detail }.into())
+            Err(quorate_client::Error::refused(Code::Unavailable, error.to_string()).into())
         }
         outcome => Ok(outcome),
     }

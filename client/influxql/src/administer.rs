@@ -125,9 +125,11 @@ impl Engine {
 /// words, which clients match on, so those texts are passed on unchanged.
 async fn edit_definitions(client: &Client, edit: Edit) -> Result<(), Error> {
     client.admin().define(edit).await.map_err(|error| match error {
-        quorate_client::Error::Refused { code: Code::AlreadyExists | Code::Invalid, detail } => {
-            Error::Statement(detail)
-        }
+        quorate_client::Error::Refused {
+            code: Code::AlreadyExists | Code::Invalid,
+            detail,
+            ..
+        } => Error::Statement(detail),
         other => other.into(),
     })
 }

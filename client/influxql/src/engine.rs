@@ -539,9 +539,11 @@ impl Engine {
         }
 
         client.confirm(level).await.map_err(|error| match error {
-            Error::Cluster(quorate_client::Error::Refused { code: Code::Unavailable, detail }) => {
-                let detail = Advice::attach(&detail, [Advice::ReadOneReplica]);
-                quorate_client::Error::Refused { code: Code::Unavailable, detail }.into()
+            Error::Cluster(
+                error @ quorate_client::Error::Refused { code: Code::Unavailable, .. },
+            ) => {
+                let (code, why) = error.into_reason();
+                quorate_client::Error::refused(code, why.advise([Advice::ReadOneReplica])).into()
             }
             other => other,
         })?;

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use quorate_client::error::{Advice, Blocked, Code, RowError, WriteError};
+use quorate_client::error::{Advice, Blocked, Code, Explanation, RowError, WriteError};
 
 use crate::{syntax::ParseError, written::Written};
 
@@ -90,7 +90,7 @@ fn write_unfinished(cause: &Error, written: &Written, f: &mut fmt::Formatter<'_>
 
 /// Writes the facts, and for `{:#}` also the advice.
 fn write_advised(f: &mut fmt::Formatter<'_>, facts: &str, advice: Vec<Advice>) -> fmt::Result {
-    if f.alternate() { f.write_str(&Advice::attach(facts, advice)) } else { f.write_str(facts) }
+    fmt::Display::fmt(&Explanation::new(facts).advise(advice), f)
 }
 
 fn remedy(text: &str) -> Vec<Advice> {
@@ -125,14 +125,18 @@ impl From<Error> for quorate_client::Error {
     /// Keeps the advice, and whether the error is retryable.
     fn from(error: Error) -> Self {
         let code = error.code();
-        let detail = match error {
+        let why = match error {
             Error::Cluster(error) => return error,
             Error::Write(error) => return error.into(),
             Error::Row(error) => return error.into(),
-            Error::DatabaseNotFound(name) | Error::PolicyNotFound(name) => name,
-            other => format!("{other:#}"),
+            Error::DatabaseNotFound(name) | Error::PolicyNotFound(name) => name.into(),
+            other => Explanation {
+                facts: other.to_string(),
+                advice: other.advice(),
+                blocked: other.blocked(),
+            },
         };
-        Self::Refused { code, detail }
+        Self::refused(code, why)
     }
 }
 

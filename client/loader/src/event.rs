@@ -5,7 +5,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use quorate_client::{WriteError, WriteHistory};
+use quorate_client::{Advice, WriteError, WriteHistory, error::Explanation};
 
 /// Something that happened during a load; see
 /// [`LoadOptions::on_event`](crate::LoadOptions::on_event).
@@ -60,7 +60,7 @@ pub struct Progress {
     pub elapsed: Duration,
 }
 
-/// A line that was not written. It is displayed as its position and the reason.
+/// A line that was not written. It is displayed as its position, the reason and the advice.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct RejectedLine<'a> {
@@ -72,17 +72,27 @@ pub struct RejectedLine<'a> {
     pub column: usize,
     /// Why the line was not written.
     pub reason: &'a str,
+    /// What may remedy a refusal by the cluster.
+    pub advice: &'a [Advice],
     /// The line without its newline; empty if it exceeds the length limit of 8 MiB.
     pub text: &'a [u8],
 }
 
+impl RejectedLine<'_> {
+    /// The position and the reason, on one line and without the advice.
+    #[must_use]
+    pub fn facts(&self) -> String {
+        let block = self.block.map(|block| format!("{block} ")).unwrap_or_default();
+        let reason = self.reason.replace(['\n', '\r'], " ");
+        format!("{block}line {} column {}: {reason}", self.line, self.column)
+    }
+}
+
 impl fmt::Display for RejectedLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(block) = self.block {
-            write!(f, "{block} ")?;
-        }
-        let reason = self.reason.replace(['\n', '\r'], " ");
-        write!(f, "line {} column {}: {reason}", self.line, self.column)
+        // The advice can quote names, and must not end the comment in a file of rejected lines.
+        let line = format!("{:#}", Explanation::new(self.facts()).advise(self.advice.to_vec()));
+        f.write_str(&line.replace(['\n', '\r'], " "))
     }
 }
 

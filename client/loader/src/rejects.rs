@@ -10,9 +10,10 @@ use std::{
     fs::File,
     io::{self, BufWriter, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
+    rc::Rc,
 };
 
-use quorate_client::error::{Code, FailedRows, RowId};
+use quorate_client::error::{Advice, Code, Explanation, FailedRows, RowId};
 use quorate_protocol::{batch::Batch, line::Options};
 use quorate_segment::disk::{Disk, SystemDisk, directory_of};
 
@@ -117,10 +118,11 @@ impl RejectsWriter {
         at: usize,
         column: usize,
         reason: &str,
+        advice: &[Advice],
         raw: &[u8],
     ) -> Result<(), Error> {
         let block = chunk.source.as_deref();
-        let rejected = RejectedLine { block, line: at, column, reason, text: raw };
+        let rejected = RejectedLine { block, line: at, column, reason, advice, text: raw };
         self.observer.emit(Event::Rejected(rejected));
         let Some((path, file)) = &mut self.file else { return Ok(()) };
 
@@ -166,7 +168,7 @@ impl RejectsWriter {
             let raw = chunk.text.get(error.range.clone()).unwrap_or_default();
             // The range of a line with an unclosed string includes the newline.
             let raw = raw.strip_suffix(b"\n").unwrap_or(raw);
-            self.add(chunk, error.line, error.column, &error.reason, raw)?;
+            self.add(chunk, error.line, error.column, &error.reason, &[], raw)?;
         }
         Ok(())
     }
@@ -190,16 +192,17 @@ impl RejectsWriter {
         }
 
         // The cluster names rows of the batch, so the chunks are parsed again to find their lines.
-        let mut reasons: BTreeMap<RowId, String> = BTreeMap::new();
+        let mut reasons: BTreeMap<RowId, Rc<Explanation>> = BTreeMap::new();
         for group in failed {
-            let detail = if group.detail.is_empty() { "" } else { ": " };
-            let reason = format!("{}{detail}{}", group.code, group.detail);
-            reasons.extend(group.rows.iter().map(|row| (*row, reason.clone())));
+            let colon = if group.detail.is_empty() { "" } else { ": " };
+            let with_code = |detail: &str| format!("{}{colon}{detail}", group.code);
+            let reason = Rc::new(group.explanation().map_facts(with_code));
+            reasons.extend(group.rows.iter().map(|row| (*row, Rc::clone(&reason))));
         }
         for (line, row) in rows_of_lines(chunks, options) {
             if let Some(reason) = reasons.get(&row) {
                 let raw = line.text.strip_suffix(b"\n").unwrap_or(&line.text);
-                self.add(&line, line.first_line, 1, reason, raw)?;
+                self.add(&line, line.first_line, 1, &reason.facts, &reason.advice, raw)?;
             }
         }
         Ok(())

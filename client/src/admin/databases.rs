@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::Admin;
 use crate::{
     core::cluster,
-    error::{Error, detail::with_remedy},
+    error::{Error, Explanation},
 };
 
 /// The name of the policy that a new database gets. `quorate db create` uses the same name.
@@ -321,7 +321,7 @@ fn mismatch(database: &str, policy: &Policy, differs: &str) -> Error {
     let words = shell::arguments(&[database, name], "");
     let facts = format!("in policy {name:?} of database {database:?} {differs}");
     let remedy = format!("'quorate rp alter {words}' changes it, or Admin::alter_policy");
-    Error::refused(Code::AlreadyExists, with_remedy(&facts, &remedy))
+    Error::refused(Code::AlreadyExists, Explanation::with_remedy(facts, remedy))
 }
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ const MAX_PASSWORD: usize = 1 << 10;
 /// role admin, it sees only the users who share a right with it, and the continuous queries of the
 /// databases that it may read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Definitions {
     /// The index of the map that these definitions belong to.
     pub index: MetaIndex,

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::Admin;
 use crate::{
-    error::{Advice, Error, detail::edit_facts},
+    error::{Advice, Error},
     lookup,
 };
 
@@ -312,8 +312,7 @@ fn explain_deletion_error(error: Error) -> Error {
         return error;
     }
 
-    let (code, detail) = error.into_reason();
-    let detail =
-        edit_facts(&detail, |facts| format!("{facts}; the deletion may not have taken effect"));
-    Error::refused(code, Advice::attach(&detail, [Advice::TryAgain]))
+    let (code, why) = error.into_reason();
+    let why = why.join("the deletion may not have taken effect".into());
+    Error::refused(code, why.advise([Advice::TryAgain]))
 }

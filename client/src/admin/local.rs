@@ -14,6 +14,7 @@ use crate::{core::HealthRank, error::Error};
 
 /// A client's connection to one node.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct PeerUsage {
     /// The node.
     pub node: NodeId,
@@ -25,6 +26,7 @@ pub struct PeerUsage {
 
 /// The resources that a client uses at one moment.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Usage {
     /// The bytes that writes in progress take of the client's memory budget, which is the setting
     /// `budget_bytes`.

@@ -39,6 +39,7 @@ pub enum Dialler {
 
 /// A failed attempt to reach a node from this client, from another node or from a gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Direction {
     /// The side that tried to connect.
     pub from: Dialler,

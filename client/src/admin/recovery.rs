@@ -86,5 +86,5 @@ async fn ask(
 }
 
 fn down(reason: String) -> Error {
-    Error::Unreachable { seeds: "the cluster".to_owned(), reason }
+    Error::unreachable("the cluster", reason)
 }

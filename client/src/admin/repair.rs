@@ -82,6 +82,7 @@ impl RepairRange {
 
 /// The result of the repair of one node's copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RepairReport {
     /// The counts of the data that was compared, found missing, and fetched.
     pub done: Repaired,
@@ -109,7 +110,7 @@ impl Admin<'_> {
     ) -> Result<RepairReport, Error> {
         let core = self.core;
         let name = core.name_of(node);
-        let down = |reason: String| Error::Unreachable { seeds: format!("node {name}"), reason };
+        let down = |reason: String| Error::unreachable(format!("node {name}"), reason);
         let failed = |error| node_error(&name, error);
 
         let deadline = Instant::now() + SILENCE_TIMEOUT;

@@ -36,7 +36,7 @@ use super::Admin;
 use crate::{
     concurrent::concurrently,
     core::cluster,
-    error::{Error, detail::with_remedy},
+    error::{Advice, Error, Explanation},
 };
 
 /// A long list, such as of fields or shard groups, is sent in several metadata commands of about
@@ -301,7 +301,10 @@ impl Admin<'_> {
                     ),
                 };
                 let facts = format!("shard {} has lost its only copy", shard.id);
-                return Err(Error::refused(Code::ShardGone, with_remedy(&facts, &advice)));
+                return Err(Error::refused(
+                    Code::ShardGone,
+                    Explanation::with_remedy(facts, advice),
+                ));
             }
 
             let may_grow = policy.missing_copies(shard) > 0
@@ -316,11 +319,9 @@ impl Admin<'_> {
 
         match waiting.first().filter(|_| waiting.len() == count) {
             Some((shard, why, database)) => {
-                let detail = with_remedy(
-                    &format!("restored shard {shard} waits{why}"),
-                    &format!("or abort the restore with 'quorate db drop {database}'"),
-                );
-                Err(Error::refused(Code::Unavailable, detail))
+                let abort = format!("or abort the restore with 'quorate db drop {database}'");
+                let why = why.clone().map_facts(|why| format!("restored shard {shard} waits{why}"));
+                Err(Error::refused(Code::Unavailable, why.advise([Advice::Other(abort)])))
             }
             None => Ok(count),
         }
@@ -518,15 +519,18 @@ fn stall_reason(
     lacking: &[NodeId],
     up: &[NodeId],
     next: Option<&PlannedMove>,
-) -> Option<String> {
+) -> Option<Explanation> {
     if let Some(node) = shard.owners.iter().find(|owner| !up.contains(owner)) {
-        return Some(with_remedy(&format!(" for node {}", map.name_of(*node)), "start that node"));
+        return Some(Explanation::with_remedy(
+            format!(" for node {}", map.name_of(*node)),
+            "start that node",
+        ));
     }
     // A move does not begin while an owner is still fetching the shard's data. That wait is normal,
     // so it is not reported.
     let why =
         next.filter(|planned| planned.step.is_some() || lacking.is_empty())?.waits_for.as_ref()?;
-    Some(with_remedy(&format!(": {why}"), "do what 'quorate node-ctl moves' says"))
+    Some(Explanation::with_remedy(format!(": {why}"), "do what 'quorate node-ctl moves' says"))
 }
 
 /// Chooses the nodes that may receive restored shards. Nodes that are being drained are left out,

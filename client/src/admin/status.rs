@@ -35,6 +35,7 @@ const ANSWER_GRACE: Duration = Duration::from_secs(1);
 /// The status of a cluster. For every member it has the member's own report, or the reason why the
 /// member gave none.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct ClusterReport {
     /// The node that asked the others.
     pub node: NodeId,
@@ -122,8 +123,8 @@ async fn survey(admin: Admin<'_>, timeout: Duration) -> Result<ClusterReport, Er
 
     known.ok_or_else(|| {
         failed.unwrap_or_else(|| {
-            let why = core.last_failure().unwrap_or_else(|| "no node is up".to_owned());
-            Error::Unreachable { seeds: "all nodes".to_owned(), reason: why }
+            let why = core.last_failure().unwrap_or_else(|| "no node is up".into());
+            Error::unreachable("all nodes", why)
         })
     })
 }

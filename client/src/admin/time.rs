@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Admin;
 use crate::{
     config::deadline_in,
-    error::{Error, detail::with_remedy},
+    error::{Error, Explanation},
 };
 
 /// When an operator confirms the time, the cluster's clocks may be this much later than the stated
@@ -71,7 +71,7 @@ impl Admin<'_> {
         let time = self.confirm_up_to(now_ns.saturating_add(LEEWAY_NS)).await?;
         self.core.forget_trusted_time();
         if time.trusted_ns < time.now_ns {
-            let detail = with_remedy(
+            let detail = Explanation::with_remedy(
                 "the cluster's time is more than an hour ahead of the time that was confirmed",
                 "check the clocks of the nodes",
             );

@@ -22,7 +22,7 @@ use quorate_transport::env::Env;
 use super::Admin;
 use crate::{
     core::cluster::current::current_map_idly,
-    error::{Error, detail::with_remedy},
+    error::{Error, Explanation},
 };
 
 /// The prefix of every secret, so that people and scanners recognise a leaked secret.
@@ -190,7 +190,7 @@ impl Admin<'_> {
         self.core.pool.wake();
         let news = self.tokens_if_changed(0, timeout).await?;
         if news.tokens.is_some_and(|tokens| !tokens.is_empty()) {
-            let detail = with_remedy(
+            let detail = Explanation::with_remedy(
                 "gateways require a token as long as any token exists",
                 "revoke all tokens first",
             );

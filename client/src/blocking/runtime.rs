@@ -19,7 +19,7 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::error::{Error, detail::with_remedy};
+use crate::error::{Error, Explanation};
 
 /// A Tokio runtime on its own thread. Dropping this value ends the thread.
 pub(super) struct BackgroundRuntime {
@@ -32,7 +32,7 @@ impl BackgroundRuntime {
         Self::spawn().map_err(|error| {
             let facts = format!("cannot start the client's background thread: {error}");
             let remedy = "check this process's limits on threads and open files";
-            Error::refused(Code::Io, with_remedy(&facts, remedy))
+            Error::refused(Code::Io, Explanation::with_remedy(facts, remedy))
         })
     }
 

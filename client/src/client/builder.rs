@@ -316,7 +316,7 @@ fn open(
     local_node: Option<LocalNode>,
     env: Env,
 ) -> Result<Client, Error> {
-    let unreachable = |reason: String| Error::Unreachable { seeds: seeds.join(","), reason };
+    let unreachable = |reason: String| Error::unreachable(seeds.join(","), reason);
     let endpoint = env.client_endpoint(&config.transport);
     let endpoint = endpoint.map_err(|error| unreachable(error.to_string()))?;
     let dialer = Dialer::new(env, endpoint, credentials, config.transport.clone());

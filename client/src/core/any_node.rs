@@ -24,7 +24,10 @@ use super::{
     ClientCore, HealthRank, HedgeOptions, hedge::RETRY_PAUSE, probes::read_vitals,
     ranking::ProbeFinding,
 };
-use crate::{config::deadline_in, error::Error};
+use crate::{
+    config::deadline_in,
+    error::{Error, Explanation},
+};
 
 /// A reply, and the connection on which it arrived.
 type ReplyOnConnection<R> = (Arc<Connection>, Reply<R>);
@@ -67,7 +70,9 @@ impl ClientCore {
         let options = HedgeOptions { is_large: true, ..HedgeOptions::until(deadline) };
         let answer = self.first_answer(options, attempt, |error| {
             last = Some(match error {
-                RequestError::Failure(failure) => Error::refused(failure.code, failure.detail),
+                RequestError::Failure(failure) => {
+                    Error::refused(failure.code, Explanation::from_node(&failure.detail))
+                }
                 other => Error::refused(other.code(), other.to_string()),
             });
             Instant::now() < deadline
@@ -126,8 +131,9 @@ impl ClientCore {
                     Err(NodeRequestFailure { error, is_silent: true }) => {
                         let (code, why) = error.into_reason();
                         let node = self.name_of(node);
-                        let detail = format!("node {node} may still apply the change: {why}");
-                        return Err(Error::refused(code, detail));
+                        let doubt =
+                            |why: &str| format!("node {node} may still apply the change: {why}");
+                        return Err(Error::refused(code, why.map_facts(doubt)));
                     }
                     Err(NodeRequestFailure { error, .. })
                         if error.code().class() == Class::Never =>
@@ -205,7 +211,9 @@ impl ClientCore {
             RequestError::Deadline | RequestError::Lost(Lost::Mute | Lost::TimedOut)
         );
         let error = match error {
-            RequestError::Failure(failure) => Error::refused(failure.code, failure.detail),
+            RequestError::Failure(failure) => {
+                Error::refused(failure.code, Explanation::from_node(&failure.detail))
+            }
             // The request itself cannot be sent, so trying another node would not help.
             error if error.not_sent() && !error.retryable() => {
                 Error::refused(error.code(), error.to_string())

@@ -14,7 +14,7 @@ use quorate_transport::{
 use tokio::time::{Instant, timeout_at};
 
 use super::{ClientCore, HealthRank};
-use crate::error::Error;
+use crate::error::{Error, Explanation};
 
 impl ClientCore {
     /// The nodes with a connection, by id.
@@ -181,9 +181,9 @@ impl ClientCore {
             wait_for_first_dial(&peer, deadline).await;
             connection = peer.connection();
         }
-        connection.ok_or_else(|| Error::Unreachable {
-            seeds: format!("node {}", self.name_of(node)),
-            reason: self.with_silent_nodes("it is down".to_owned()),
+        connection.ok_or_else(|| {
+            let why = self.with_silent_nodes("it is down".into());
+            Error::unreachable(format!("node {}", self.name_of(node)), why)
         })
     }
 
@@ -247,20 +247,20 @@ impl ClientCore {
 
     /// The reason why one of these nodes and this client refuse each other permanently, such as a
     /// revoked or expired certificate.
-    pub(crate) fn refusal(&self, nodes: &[NodeId]) -> Option<String> {
+    pub(crate) fn refusal(&self, nodes: &[NodeId]) -> Option<Explanation> {
         let mut peers = nodes.iter().filter_map(|node| self.pool.peer(*node));
         peers.find_map(|peer| refusal(&peer).map(|why| self.with_translation(why, &peer.addr())))
     }
 }
 
-fn refusal(peer: &PeerHandle) -> Option<String> {
+fn refusal(peer: &PeerHandle) -> Option<Explanation> {
     match peer.state() {
         PeerState::Down { reason: DownReason::Connect(error), .. } if !error.retryable() => {
             Some(super::silence::dial_failure(&error))
         }
         PeerState::Down { reason: DownReason::Lost(lost), .. } => {
             let refused = matches!(lost, Lost::Closed { code: Close::Unauthorised, .. });
-            refused.then(|| lost.to_string())
+            refused.then(|| lost.to_string().into())
         }
         _ => None,
     }

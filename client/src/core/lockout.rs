@@ -17,7 +17,7 @@ use rustls_pki_types::CertificateDer;
 use tokio::time::Instant;
 
 use super::{ClientCore, silence::dial_failure};
-use crate::error::{detail, locked_out};
+use crate::error::Explanation;
 
 /// After the client's certificate has changed, refusals are ignored for this long, because they may
 /// be about the old one.
@@ -40,20 +40,20 @@ fn certificate(dialer: &Dialer) -> Option<CertificateDer<'static>> {
 }
 
 impl ClientCore {
-    /// Returns the error text for calls if the client is locked out, and `None` otherwise.
-    pub(super) fn lockout(&self) -> Option<String> {
+    /// Returns the explanation for calls if the client is locked out, and `None` otherwise.
+    pub(super) fn lockout(&self) -> Option<Explanation> {
         let peers = if self.topology.is_known() { self.pool.peers() } else { self.pool.seeds() };
         if peers.iter().any(|peer| peer.connection().is_some()) {
             return None;
         }
         let reasons: Vec<_> = peers.iter().filter_map(lasting_refusal).collect();
         let reason = reasons.first().filter(|_| 2 * reasons.len() >= peers.len())?;
-        (!self.is_renewed()).then(|| locked_out(&self.with_expiry(reason.clone())))
+        (!self.is_renewed()).then(|| self.with_expiry(reason.clone()).locked_out())
     }
 
     /// Appends to the reason for having no connection that the client's certificate has expired, if
     /// it has. That alone is no lockout, because this machine's clock may be wrong.
-    pub(super) fn with_expiry(&self, reason: String) -> String {
+    pub(super) fn with_expiry(&self, reason: Explanation) -> Explanation {
         let not_after = self.pool.dialer().credentials().not_after();
         if Moment::from(self.env.unix_time()) <= not_after {
             return reason;
@@ -61,7 +61,7 @@ impl ClientCore {
 
         let facts =
             format!("by this machine's clock, the client's certificate expired on {not_after}");
-        detail::join(&reason, &detail::with_remedy(&facts, "renew the client's certificate"))
+        reason.join(Explanation::with_remedy(facts, "renew the client's certificate"))
     }
 
     /// Whether the client's certificate has changed so recently that the refusals may be about the
@@ -80,7 +80,7 @@ impl ClientCore {
 
 /// Returns the reason if the node and this client refuse each other in a way that only an operator
 /// can fix.
-fn lasting_refusal(peer: &PeerHandle) -> Option<String> {
+fn lasting_refusal(peer: &PeerHandle) -> Option<Explanation> {
     let PeerState::Down { reason, .. } = peer.state() else { return None };
     match reason {
         DownReason::Connect(error) => {
@@ -97,7 +97,7 @@ fn lasting_refusal(peer: &PeerHandle) -> Option<String> {
             lasts.then(|| dial_failure(&error))
         }
         DownReason::Lost(lost @ Lost::Closed { code: Close::Unauthorised, .. }) => {
-            Some(lost.to_string())
+            Some(lost.to_string().into())
         }
         _ => None,
     }

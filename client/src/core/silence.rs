@@ -16,14 +16,14 @@ use quorate_transport::{
 };
 
 use super::ClientCore;
-use crate::error::{Advice, detail};
+use crate::error::{Advice, Explanation};
 
 /// The most nodes that one error names.
 const MAX_NAMED_NODES: usize = 5;
 
 impl ClientCore {
     /// The reason why a seed or node is down, for the error of a call that found no connection.
-    pub(crate) fn last_failure(&self) -> Option<String> {
+    pub(crate) fn last_failure(&self) -> Option<Explanation> {
         let mut peers = self.pool.seeds().into_iter().chain(self.pool.peers());
         peers.find_map(|peer| {
             let PeerState::Down { reason, .. } = peer.state() else { return None };
@@ -34,12 +34,12 @@ impl ClientCore {
             {
                 let addr = self.as_dialled(&addr);
                 let facts = format!("no answer from {addr} within {after:?}");
-                return Some(Advice::attach(&facts, self.advice_for_all()));
+                return Some(Explanation::new(facts).advise(self.advice_for_all()));
             }
 
             let reason = match &reason {
                 DownReason::Connect(error) => dial_failure(error),
-                other => other.to_string(),
+                other => other.to_string().into(),
             };
             Some(self.with_translation(reason, &addr))
         })
@@ -69,34 +69,35 @@ impl ClientCore {
 
     /// Explains why the client has no connection, if it has never reached a node. Returns `None`
     /// otherwise.
-    pub(crate) fn silent_seeds(&self) -> Option<String> {
+    pub(crate) fn silent_seeds(&self) -> Option<Explanation> {
         if self.topology.map().index != MetaIndex(0) || !self.pool.up().is_empty() {
             return None;
         }
         Some(self.last_failure().unwrap_or_else(|| {
             let seeds: Vec<_> = self.seeds.iter().map(|seed| self.as_dialled(seed)).collect();
-            Advice::attach(&format!("no answer from {}", seeds.join(", ")), self.advice_for_all())
+            let facts = format!("no answer from {}", seeds.join(", "));
+            Explanation::new(facts).advise(self.advice_for_all())
         }))
     }
 
     /// Appends to `reason` the nodes that do not answer at their addresses, if there are any.
-    pub(crate) fn with_silent_nodes(&self, reason: String) -> String {
+    pub(crate) fn with_silent_nodes(&self, reason: Explanation) -> Explanation {
         let silent: Vec<_> = self.pool.peers().into_iter().filter(is_silent).collect();
         if silent.is_empty() {
             return reason;
         }
-        detail::join(&reason, &self.no_answer_from(&silent))
+        reason.join(self.no_answer_from(&silent))
     }
 
     /// Names those of these nodes that have no connection, if there are any.
-    pub(crate) fn absent_among(&self, nodes: &[NodeId]) -> Option<String> {
+    pub(crate) fn absent_among(&self, nodes: &[NodeId]) -> Option<Explanation> {
         let mut absent = self.pool.peers();
         absent.retain(|peer| nodes.contains(&peer.node()) && peer.connection().is_none());
         (!absent.is_empty()).then(|| self.no_answer_from(&absent))
     }
 
     /// Names these nodes with their addresses, and adds any advice on reaching them.
-    fn no_answer_from(&self, silent: &[PeerHandle]) -> String {
+    fn no_answer_from(&self, silent: &[PeerHandle]) -> Explanation {
         let name = |peer: &PeerHandle| {
             let name =
                 format!("{} at {}", self.name_of(peer.node()), self.as_dialled(&peer.addr()));
@@ -113,13 +114,13 @@ impl ClientCore {
             named = format!("{named} and {} more", silent.len() - MAX_NAMED_NODES);
         }
 
-        let reason = format!("no answer from {named}");
+        let reason = Explanation::new(format!("no answer from {named}"));
         if self.pool.up().is_empty() {
-            return Advice::attach(&reason, self.advice_for_all());
+            return reason.advise(self.advice_for_all());
         }
         let never_reached = silent.iter().filter(|peer| is_silent(peer) && !peer.has_answered());
         let hidden = never_reached.map(PeerHandle::addr).find(|addr| self.may_be_behind_nat(addr));
-        Advice::attach(&reason, hidden.map(Advice::TranslateAddress))
+        reason.advise(hidden.map(Advice::TranslateAddress))
     }
 
     /// Whether a translation could help to reach `addr`. It cannot if a seed on the same host has
@@ -139,11 +140,9 @@ impl ClientCore {
 
     /// Appends the translated address of `addr` to `reason`, because the translation may be why the
     /// dial failed.
-    pub(super) fn with_translation(&self, reason: String, addr: &str) -> String {
+    pub(super) fn with_translation(&self, reason: Explanation, addr: &str) -> Explanation {
         match self.translated(addr) {
-            Some(to) => detail::edit_facts(&reason, |facts| {
-                format!("{facts} ({addr} is translated to {to})")
-            }),
+            Some(to) => reason.map_facts(|facts| format!("{facts} ({addr} is translated to {to})")),
             None => reason,
         }
     }
@@ -178,9 +177,9 @@ impl ClientCore {
     }
 }
 
-/// The detail for a failed dial.
-pub(super) fn dial_failure(error: &ConnectError) -> String {
-    Advice::attach(&error.facts(), error.remedy().map(Advice::other))
+/// The explanation of a failed dial.
+pub(super) fn dial_failure(error: &ConnectError) -> Explanation {
+    Explanation::new(error.facts()).advise(error.remedy().map(Advice::other))
 }
 
 fn host_of(addr: &str) -> &str {

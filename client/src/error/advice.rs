@@ -6,6 +6,8 @@ use std::fmt;
 
 use quorate_protocol::code::Code;
 
+use super::blocked::Blocked;
+
 /// A remedy for an error. `{}` words it for a user of this library. A program with flags or
 /// settings of its own can match on it, and use `{}` for the variants that it does not know.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,28 +52,6 @@ pub enum Advice {
     Other(String),
 }
 
-const TRANSLATE_ADDRESS: &str = "behind a NAT, translate the address ";
-const CREATE_DATABASE: &str = "create the database ";
-
-/// The variants that have no value.
-const UNIT_VARIANTS: [Advice; 15] = [
-    Advice::CheckNodes,
-    Advice::RestoreMajority,
-    Advice::TryAgain,
-    Advice::ReadOneReplica,
-    Advice::LowerConsistency,
-    Advice::CheckUdp,
-    Advice::UseGateway,
-    Advice::CheckDatabaseName,
-    Advice::CheckPolicyName,
-    Advice::CheckNodeName,
-    Advice::CheckFieldTypes,
-    Advice::ReduceSeries,
-    Advice::SetClock,
-    Advice::CheckDisk,
-    Advice::UpgradeNodes,
-];
-
 impl fmt::Display for Advice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -84,9 +64,11 @@ impl fmt::Display for Advice {
             Self::LowerConsistency => "a lower consistency level needs fewer replicas to be up",
             Self::CheckUdp => "is a node running there? If so, UDP may be blocked",
             Self::UseGateway => "where UDP must stay blocked, use HTTP to a gateway",
-            Self::TranslateAddress(addr) => return write!(f, "{TRANSLATE_ADDRESS}{addr}"),
+            Self::TranslateAddress(addr) => {
+                return write!(f, "behind a NAT, translate the address {addr}");
+            }
             Self::CheckDatabaseName => "check the name of the database",
-            Self::CreateDatabase(name) => return write!(f, "{CREATE_DATABASE}{name}"),
+            Self::CreateDatabase(name) => return write!(f, "create the database {name}"),
             Self::CheckPolicyName => "check the name of the retention policy",
             Self::CheckNodeName => "check the name of the node",
             Self::CheckFieldTypes => "check the types of the stored fields",
@@ -105,23 +87,10 @@ impl Advice {
     pub(crate) fn other(text: impl Into<String>) -> Self {
         Self::Other(text.into())
     }
-
-    /// The inverse of `{}`.
-    pub(super) fn decode(text: &str) -> Self {
-        if let Some(addr) = text.strip_prefix(TRANSLATE_ADDRESS) {
-            return Self::TranslateAddress(addr.to_owned());
-        }
-        if let Some(name) = text.strip_prefix(CREATE_DATABASE) {
-            return Self::CreateDatabase(name.to_owned());
-        }
-
-        let plain = UNIT_VARIANTS.into_iter().find(|advice| advice.to_string() == text);
-        plain.unwrap_or_else(|| Self::other(text))
-    }
 }
 
 /// The advice that applies to any call that has failed with this code.
-pub(super) fn for_code(code: Code) -> Vec<Advice> {
+fn for_code(code: Code) -> Vec<Advice> {
     match code {
         Code::Unavailable => vec![Advice::CheckNodes],
         Code::NoLeader => vec![Advice::CheckNodes, Advice::RestoreMajority],
@@ -142,20 +111,50 @@ pub(super) fn for_code(code: Code) -> Vec<Advice> {
     }
 }
 
-/// The advice for a read that had fewer than `required` replicas. `code` is the last one's failure.
-pub(super) fn for_read(required: usize, code: Code) -> Vec<Advice> {
-    if code == Code::Busy {
-        return vec![Advice::TryAgain];
-    }
+/// All advice for a refused call. The `specific` advice comes from the circumstances.
+pub(super) fn for_refusal(
+    code: Code,
+    specific: &[Advice],
+    blocked: Option<Blocked>,
+) -> Vec<Advice> {
+    combine(for_code(code), code, specific, blocked)
+}
 
-    let mut advice = vec![Advice::CheckNodes];
+/// All advice for rows that have failed.
+pub(super) fn for_write(code: Code, specific: &[Advice], blocked: Option<Blocked>) -> Vec<Advice> {
+    let mut general = for_code(code);
+    if code == Code::Unavailable {
+        general.push(Advice::LowerConsistency);
+    }
+    combine(general, code, specific, blocked)
+}
+
+/// All advice for a read that had fewer than `required` replicas. `code` is the last one's failure.
+pub(super) fn for_read(required: usize, code: Code, specific: &[Advice]) -> Vec<Advice> {
+    let mut advice = vec![if code == Code::Busy { Advice::TryAgain } else { Advice::CheckNodes }];
     if code == Code::Unsupported {
         advice.push(Advice::UpgradeNodes);
     }
-    if required > 1 {
+    if required > 1 && code != Code::Busy {
         advice.push(Advice::ReadOneReplica);
     }
-    advice
+    distinct(advice.into_iter().chain(specific.iter().cloned()))
+}
+
+fn combine(
+    general: Vec<Advice>,
+    code: Code,
+    specific: &[Advice],
+    blocked: Option<Blocked>,
+) -> Vec<Advice> {
+    // The general advice for these codes would point to the nodes when the client's own budget or
+    // disk is at fault, or would repeat the specific advice less precisely.
+    let is_replaced = !specific.is_empty()
+        && matches!(code, Code::Busy | Code::Io | Code::DiskFull | Code::DatabaseNotFound);
+    if is_replaced || blocked.is_some() {
+        return specific.to_vec();
+    }
+    distinct(general.into_iter().chain(specific.iter().cloned()))
 }
 
 /// Keeps the first of equal pieces of advice.

@@ -10,7 +10,7 @@ use quorate_protocol::{
     map::ClusterMap,
 };
 
-use super::{advice::Advice, detail};
+use super::{advice::Advice, explanation::write_advice};
 
 /// Why an owner does not have its copy. [`Self::pending`] says whether the copy may still arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,7 +132,7 @@ impl Lacking {
 impl fmt::Display for Lacking {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.describe(&|node| ClusterMap::default().name_of(node)))?;
-        detail::finish(f, || self.advice())
+        write_advice(f, || self.advice())
     }
 }
 
@@ -141,6 +141,7 @@ impl std::error::Error for Lacking {}
 /// An owner does not have its copy of a part. `{}` refers to nodes by id, and [`Self::describe`] by
 /// name.
 #[derive(Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NotConverged {
     /// The owner that lacks the copy.
     pub owner: NodeId,
@@ -153,7 +154,7 @@ pub struct NotConverged {
 impl fmt::Display for NotConverged {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.describe(&ClusterMap::default()))?;
-        detail::finish(f, || self.advice())
+        write_advice(f, || self.advice())
     }
 }
 

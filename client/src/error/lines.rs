@@ -6,9 +6,10 @@ use std::fmt;
 
 use quorate_protocol::{batch::Batch, line::LineError};
 
-use super::{advice::Advice, detail, write::WriteError};
+use super::{advice::Advice, explanation::write_advice, write::WriteError};
 
 /// Some of the valid lines did not reach their level.
+#[non_exhaustive]
 pub struct LinesError {
     /// The rows that failed, as positions in `batch`, with the reasons.
     pub write: WriteError,
@@ -36,7 +37,7 @@ impl fmt::Display for LinesError {
             Some(first) => write!(f, "; {} lines rejected, first {first}", self.rejected.len())?,
             None => {}
         }
-        detail::finish(f, || self.advice())
+        write_advice(f, || self.advice())
     }
 }
 

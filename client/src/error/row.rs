@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use super::{advice::Advice, detail};
+use super::{advice::Advice, explanation::write_advice};
 
 /// The way in which a row does not fit a type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,22 +35,23 @@ pub struct RowError {
     pub series: String,
     /// The time of the row, in ns since the Unix epoch.
     pub time: i64,
-    /// The reason in one line of text. Advice may follow.
+    /// The reason in one line of text.
     pub detail: String,
+    pub(crate) advice: Vec<Advice>,
 }
 
 impl RowError {
     /// How the type could be changed to fit the row.
     #[must_use]
     pub fn advice(&self) -> Vec<Advice> {
-        detail::attached(&self.detail)
+        self.advice.clone()
     }
 }
 
 impl fmt::Display for RowError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "row of {} at time {}: {}", self.series, self.time, detail::facts(&self.detail))?;
-        detail::finish(f, || self.advice())
+        write!(f, "row of {} at time {}: {}", self.series, self.time, self.detail)?;
+        write_advice(f, || self.advice())
     }
 }
 

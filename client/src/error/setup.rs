@@ -7,7 +7,7 @@ use std::fmt;
 use quorate_certs::{InvitationError, LoadError};
 use quorate_transport::translation::TranslationError;
 
-use super::{advice::Advice, detail};
+use super::{advice::Advice, explanation::Explanation};
 
 /// Why a client cannot be created. `{:#}` and `{:?}` add the advice.
 #[non_exhaustive]
@@ -43,7 +43,7 @@ impl SetupError {
     /// How to correct the setting.
     #[must_use]
     pub fn advice(&self) -> Vec<Advice> {
-        detail::attached(&self.detail())
+        self.explanation().advice
     }
 
     /// Converts an error from loading a client's certificate directory.
@@ -51,40 +51,40 @@ impl SetupError {
         Self::Certificates(error.for_client())
     }
 
-    /// The facts and their advice. The errors of certificates have this form already.
-    fn detail(&self) -> String {
-        let advised = detail::with_remedy;
+    fn explanation(&self) -> Explanation {
         match self {
-            Self::NoSeeds => advised("the client has no seed", "give at least one seed, HOST:PORT"),
-            Self::BadSeed(seed) => {
-                format!("seed {seed:?} is not HOST:PORT, such as 'n1.example:7100' or '[::1]:7100'")
-            }
-            Self::NoCertificates => advised(
+            Self::NoSeeds => Explanation::with_remedy(
+                "the client has no seed",
+                "give at least one seed, HOST:PORT",
+            ),
+            Self::BadSeed(seed) => Explanation::new(format!(
+                "seed {seed:?} is not HOST:PORT, such as 'n1.example:7100' or '[::1]:7100'"
+            )),
+            Self::NoCertificates => Explanation::with_remedy(
                 "the client has no certificate",
                 "give the directory that 'quorate certs client' makes",
             ),
-            Self::Certificates(error) => error.to_string(),
-            Self::Invitation(error) => error.to_string(),
-            Self::NoBudget => advised(
+            Self::Certificates(error) => Explanation::of(error),
+            Self::Invitation(error) => Explanation::of(error),
+            Self::NoBudget => Explanation::with_remedy(
                 "budget_bytes is 0, so nothing could be written",
                 "raise it, for example to the default of 64 MiB",
             ),
-            Self::NoRuntime => advised(
+            Self::NoRuntime => Explanation::with_remedy(
                 "a client needs a Tokio runtime",
                 "connect within one, such as in a function under #[tokio::main]",
             ),
             Self::Variable { name, fault, wanted } => {
-                advised(&format!("{name} {fault}"), &format!("set it to {wanted}"))
+                Explanation::with_remedy(format!("{name} {fault}"), format!("set it to {wanted}"))
             }
-            Self::Translation(error) => error.to_string(),
+            Self::Translation(error) => Explanation::of(error),
         }
     }
 }
 
 impl fmt::Display for SetupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(detail::facts(&self.detail()))?;
-        detail::finish(f, || self.advice())
+        fmt::Display::fmt(&self.explanation(), f)
     }
 }
 

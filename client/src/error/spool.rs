@@ -5,7 +5,7 @@
 
 use std::{fmt, io, path::PathBuf};
 
-use super::{advice::Advice, detail};
+use super::{advice::Advice, explanation::write_advice};
 
 /// Why a directory cannot be used as a writer's spool. No point in it was changed.
 #[non_exhaustive]
@@ -102,7 +102,7 @@ impl fmt::Display for SpoolError {
                 write!(f, "cannot use spool {}: {source}", folder.display())
             }
         }?;
-        detail::finish(f, || self.advice())
+        write_advice(f, || self.advice())
     }
 }
 

@@ -8,9 +8,9 @@ use std::fmt;
 use quorate_protocol::{code::Code, consistency::Level, id::ShardId, text::counted};
 
 use super::{
-    advice::{Advice, distinct},
-    blocked::{Blocked, CodeWithDetail, may_be_stored},
-    detail,
+    advice::{self, Advice, distinct},
+    blocked::{Blocked, may_be_stored, write_facts},
+    explanation::{Explanation, write_advice},
 };
 use crate::{certainty::Certainty, history::WriteHistory, receipt::Receipt};
 
@@ -28,6 +28,7 @@ pub struct RowId {
 
 /// Rows that failed for the same reason. `{:?}` prints only the first few; [`Self::rows`] has all.
 #[derive(Clone)]
+#[non_exhaustive]
 pub struct FailedRows {
     /// The rows; the caller may send them again.
     pub rows: Vec<RowId>,
@@ -37,22 +38,47 @@ pub struct FailedRows {
     pub code: Code,
     /// Whether the rows may still end up stored, by this attempt or by an earlier one.
     pub certainty: Certainty,
-    /// The reason in one line of text. Advice may follow.
+    /// The reason in one line of text.
     pub detail: String,
+    /// The remedies that do not follow from the code alone.
+    pub(crate) advice: Vec<Advice>,
+    pub(crate) blocked: Option<Blocked>,
 }
 
 impl FailedRows {
+    pub(crate) fn new(
+        rows: Vec<RowId>,
+        shard: Option<ShardId>,
+        code: Code,
+        certainty: Certainty,
+        why: Explanation,
+    ) -> Self {
+        let Explanation { facts: detail, advice, blocked } = why;
+        Self { rows, shard, code, certainty, detail, advice, blocked }
+    }
+
+    /// The detail, with the remedies that do not follow from the code alone.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn explanation(&self) -> Explanation {
+        Explanation {
+            facts: self.detail.clone(),
+            advice: self.advice.clone(),
+            blocked: self.blocked,
+        }
+    }
+
     /// What may remedy the failure of these rows.
     #[must_use]
     pub fn advice(&self) -> Vec<Advice> {
-        detail::write_advice(self.code, &self.detail)
+        advice::for_write(self.code, &self.advice, self.blocked)
     }
 }
 
 impl fmt::Display for FailedRows {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", CodeWithDetail(self.code, &self.detail))?;
-        detail::finish(f, || self.advice())
+        write_facts(f, self.code, &self.detail, self.blocked)?;
+        write_advice(f, || self.advice())
     }
 }
 
@@ -64,6 +90,7 @@ impl fmt::Debug for FailedRows {
             .field("code", &self.code)
             .field("certainty", &self.certainty)
             .field("detail", &self.detail)
+            .field("advice", &self.advice())
             .finish()
     }
 }
@@ -83,6 +110,7 @@ impl fmt::Debug for FirstRows<'_> {
 
 /// How much of a write failed. After a resend, this describes all attempts together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum WriteErrorKind {
     /// Nothing of the write was stored, and nothing will be.
     Definite,
@@ -106,6 +134,7 @@ impl WriteErrorKind {
 
 /// A write of which some rows did not reach their consistency level. `{:#}` and `{:?}` add the
 /// advice to its line, so that a `main` that returns it is readable. `{:#?}` prints everything.
+#[non_exhaustive]
 pub struct WriteError {
     /// The state of every part, including the parts that reached their level.
     pub receipt: Box<Receipt>,
@@ -153,7 +182,7 @@ impl WriteError {
     #[must_use]
     pub fn retryable(&self) -> bool {
         self.blocked().is_none()
-            && self.failed.iter().any(|rows| may_be_stored(rows.code, &rows.detail))
+            && self.failed.iter().any(|rows| may_be_stored(rows.code, rows.blocked))
     }
 
     /// What may remedy the failures that the message names. [`FailedRows::advice`] has the advice
@@ -171,7 +200,7 @@ impl WriteError {
     /// Why the client can write nothing at all, if rows have failed for that reason.
     #[must_use]
     pub fn blocked(&self) -> Option<Blocked> {
-        self.failed.iter().find_map(|rows| Blocked::of(rows.code, &rows.detail))
+        self.failed.iter().find_map(|rows| rows.blocked)
     }
 }
 
@@ -190,7 +219,7 @@ impl fmt::Display for WriteError {
         if self.failed.len() > MAX_SHOWN_REASONS {
             write!(f, "; and {} more reasons", self.failed.len() - MAX_SHOWN_REASONS)?;
         }
-        detail::finish(f, || self.advice())
+        write_advice(f, || self.advice())
     }
 }
 

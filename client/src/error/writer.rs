@@ -7,15 +7,16 @@ use std::{fmt, sync::Arc};
 use quorate_protocol::{code::Code, id::Version};
 
 use super::{
-    advice::Advice,
-    blocked::{Blocked, CodeWithDetail, RUNTIME_STOPPED, WRITER_CLOSED, may_be_stored},
-    detail,
+    advice::{self, Advice},
+    blocked::{Blocked, may_be_stored, write_facts},
+    explanation::{Explanation, write_advice},
 };
 use crate::certainty::Certainty;
 
 /// Why a point did not reach its level. `{:#}` and `{:?}` add the advice, and `{:#?}` prints
 /// everything.
 #[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PushError {
     /// The code of the failure.
     pub code: Code,
@@ -23,14 +24,17 @@ pub struct PushError {
     pub certainty: Certainty,
     /// The version with which the point was sent, if it was sent.
     pub version: Option<Version>,
-    /// The reason in one line of text. Advice may follow.
+    /// The reason in one line of text.
     pub detail: Arc<str>,
+    /// The remedies that do not follow from the code alone.
+    advice: Arc<[Advice]>,
+    blocked: Option<Blocked>,
 }
 
 impl fmt::Display for PushError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", CodeWithDetail(self.code, &self.detail))?;
-        detail::finish(f, || self.advice())
+        write_facts(f, self.code, &self.detail, self.blocked)?;
+        write_advice(f, || self.advice())
     }
 }
 
@@ -46,22 +50,33 @@ impl fmt::Debug for PushError {
             .field("certainty", &self.certainty)
             .field("version", &self.version)
             .field("detail", &self.detail)
+            .field("advice", &self.advice())
             .finish()
     }
 }
 
 impl PushError {
-    pub(crate) fn definite(code: Code, detail: &str) -> Self {
-        Self { code, certainty: Certainty::Definite, version: None, detail: detail.into() }
+    pub(crate) fn new(
+        code: Code,
+        certainty: Certainty,
+        version: Option<Version>,
+        why: Explanation,
+    ) -> Self {
+        let Explanation { facts, advice, blocked } = why;
+        Self { code, certainty, version, detail: facts.into(), advice: advice.into(), blocked }
+    }
+
+    pub(crate) fn definite(code: Code, why: impl Into<Explanation>) -> Self {
+        Self::new(code, Certainty::Definite, None, why.into())
     }
 
     pub(crate) fn closed() -> Self {
-        Self::definite(Code::ShuttingDown, WRITER_CLOSED)
+        Self::definite(Code::ShuttingDown, Explanation::writer_closed())
     }
 
     /// The error of a push that comes after the runtime has stopped.
     pub(crate) fn without_runtime() -> Self {
-        Self::definite(Code::ShuttingDown, RUNTIME_STOPPED)
+        Self::definite(Code::ShuttingDown, Explanation::runtime_stopped())
     }
 
     /// The error of a point that had no result when the runtime stopped.
@@ -72,19 +87,27 @@ impl PushError {
     /// Whether pushing the point again may succeed.
     #[must_use]
     pub fn retryable(&self) -> bool {
-        may_be_stored(self.code, &self.detail)
+        may_be_stored(self.code, self.blocked)
     }
 
     /// What may remedy the failure.
     #[must_use]
     pub fn advice(&self) -> Vec<Advice> {
-        detail::write_advice(self.code, &self.detail)
+        advice::for_write(self.code, &self.advice, self.blocked)
     }
 
     /// Why the writer can write nothing at all, if that is the cause.
     #[must_use]
-    pub fn blocked(&self) -> Option<Blocked> {
-        Blocked::of(self.code, &self.detail)
+    pub const fn blocked(&self) -> Option<Blocked> {
+        self.blocked
+    }
+
+    /// The detail, with the remedies that do not follow from the code alone.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn explanation(&self) -> Explanation {
+        let facts = self.detail.to_string();
+        Explanation { facts, advice: self.advice.to_vec(), blocked: self.blocked }
     }
 }
 
@@ -112,7 +135,7 @@ impl fmt::Display for GivenUp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { points, pushed, last } = self;
         write!(f, "{points} of {pushed} points were given up, the last one because of: {last}")?;
-        detail::finish(f, || self.advice())
+        write_advice(f, || self.advice())
     }
 }
 

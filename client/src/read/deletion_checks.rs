@@ -18,7 +18,7 @@ use super::Query;
 use crate::{
     Client,
     admin::DeleteQuery,
-    error::{Error, detail::with_remedy},
+    error::{Advice, Error, Explanation},
     lookup,
 };
 
@@ -93,7 +93,9 @@ impl DeleteQuery {
             "'quorate ql {}' lists the tags",
             shell::arguments(&[&self.database, "SHOW TAG KEYS"], "")
         );
-        let refuse = |text: String| Err(Error::refused(Code::Invalid, with_remedy(&text, &advice)));
+        let refuse = |why: Explanation| {
+            Err(Error::refused(Code::Invalid, why.advise([Advice::other(&advice)])))
+        };
 
         for (key, selects_absent) in keys {
             let is_tag = async |measurement: Option<&Bytes>| {
@@ -112,17 +114,17 @@ impl DeleteQuery {
                 // measurement's series merely because they lack the tag.
                 if !is_tag(if selects_absent { Some(&measurement.name) } else { own }).await? {
                     let measurement = String::from_utf8_lossy(&measurement.name);
-                    return refuse(with_remedy(
-                        &format!("{name:?} is a field of {measurement:?}, and not a tag"),
+                    return refuse(Explanation::with_remedy(
+                        format!("{name:?} is a field of {measurement:?}, and not a tag"),
                         "to select by its value, give the command --measurement and --where",
                     ));
                 }
             }
 
             if selects_absent && !is_tag(own).await? && self.selects_series(client).await? {
-                return refuse(format!(
+                return refuse(Explanation::new(format!(
                     "no series has the tag {name:?}, so its condition holds for all of them"
-                ));
+                )));
             }
         }
         Ok(())

@@ -35,10 +35,7 @@ use self::{
     pages::{PagedRequest, ReplicaPager},
 };
 use super::{gather::ShardRequestBatcher, plan::ShardReadPlan, series::PageScheduling};
-use crate::{
-    core::HealthRank,
-    error::{Error, detail::edit_facts},
-};
+use crate::{core::HealthRank, error::Error};
 
 /// Combines the owners' entries for one series into one result. The entry is `None` for an owner
 /// that lacks the series. If an entry cannot be decoded, the error has that entry's index in the
@@ -134,15 +131,10 @@ impl<R: PagedRequest> QuorumReader<R> {
         // The read ends without waiting for the remaining owners, which may be down too.
         let answered = self.sources.iter().filter(|pages| core.connection(pages.node()).is_some());
 
-        Error::ReadLevel {
-            shard: *id,
-            answered: answered.count(),
-            required,
-            code: last.code,
-            reason: edit_facts(&last.explain(core, owners), |why| {
-                format!("{} needs {required} ({why})", level_name(*level))
-            }),
-        }
+        let code = last.code;
+        let needs = |why: &str| format!("{} needs {required} ({why})", level_name(*level));
+        let why = last.explain(core, owners).map_facts(needs);
+        Error::read_level(*id, answered.count(), required, code, why)
     }
 
     /// Waits until the pages that are being read have arrived whole, or have failed.

@@ -14,7 +14,7 @@ use quorate_protocol::{
 };
 
 use super::{tags::Tags, value::FromValue};
-use crate::error::{RowError, RowErrorKind, detail::with_remedy};
+use crate::error::{Explanation, RowError, RowErrorKind};
 
 /// The number of characters of a value that an error message shows.
 const MAX_SHOWN_CHARS: usize = 60;
@@ -134,7 +134,8 @@ impl Row {
     /// If the time is before 1970.
     pub fn unsigned_time(&self) -> Result<u64, RowError> {
         u64::try_from(self.time()).map_err(|_| {
-            let detail = with_remedy("the time is before 1970", "read it as i64 or SystemTime");
+            let detail =
+                Explanation::with_remedy("the time is before 1970", "read it as i64 or SystemTime");
             self.error(RowErrorKind::InvalidTime, "time", detail)
         })
     }
@@ -165,7 +166,7 @@ impl Row {
             self.error(
                 RowErrorKind::MissingTag,
                 name,
-                with_remedy(&format!("there is no tag {name:?}"), advice),
+                Explanation::with_remedy(format!("there is no tag {name:?}"), advice),
             )
         })
     }
@@ -237,7 +238,7 @@ impl Row {
                 Some(_) => "it is a tag, so read it as one",
                 None => "read it as an Option if some rows lack it",
             };
-            self.error(RowErrorKind::MissingField, name, with_remedy(&facts, advice))
+            self.error(RowErrorKind::MissingField, name, Explanation::with_remedy(facts, advice))
         })
     }
 
@@ -258,9 +259,10 @@ impl Row {
         })
     }
 
-    fn error(&self, kind: RowErrorKind, name: &str, detail: String) -> RowError {
+    fn error(&self, kind: RowErrorKind, name: &str, why: impl Into<Explanation>) -> RowError {
+        let Explanation { facts: detail, advice, .. } = why.into();
         let series = String::from_utf8_lossy(&self.series.key).into_owned();
-        RowError { kind, name: name.to_owned(), series, time: self.time(), detail }
+        RowError { kind, name: name.to_owned(), series, time: self.time(), detail, advice }
     }
 }
 

@@ -20,7 +20,12 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{Level, Span, field::Empty};
 
 use super::query::Query;
-use crate::{config::deadline_in, core::ClientCore, error::Error, spans::if_traced};
+use crate::{
+    config::deadline_in,
+    core::ClientCore,
+    error::{Error, Explanation},
+    spans::if_traced,
+};
 
 /// Descriptions of what a read waits for while it brings the map up to date. A timeout error quotes
 /// them.
@@ -112,7 +117,7 @@ struct ReadDeadlineState {
     /// The message of the timeout error. The first read that times out builds it from `waits`, and
     /// stores it for the other reads. They could not build the same message, because a read's
     /// entries leave `waits` when it ends.
-    reason: OnceLock<String>,
+    reason: OnceLock<Explanation>,
 }
 
 #[derive(Debug, Default)]
@@ -169,21 +174,21 @@ impl Deadline {
         })
     }
 
-    fn explain(&self) -> String {
+    fn explain(&self) -> Explanation {
         let late = format!("the query has not ended within its timeout of {:?}", self.0.timeout);
         let oldest = self.0.waits.locked().open.values().next().cloned();
         let Some((what, since)) = oldest else {
-            return format!(
+            return Explanation::new(format!(
                 "{late}; it was computing its results, or waiting for the application to take them"
-            );
+            ));
         };
         let waited = format!("{late}; it had waited {} ms for", since.elapsed().as_millis());
         let Some(core) = self.0.core.get().and_then(Weak::upgrade) else {
-            return format!("{waited} {what}");
+            return format!("{waited} {what}").into();
         };
         match core.silent_seeds() {
-            Some(why) => format!("{waited} {WAIT_FOR_CONNECTION}; {why}"),
-            None => core.with_silent_nodes(format!("{waited} {what}")),
+            Some(why) => Explanation::new(format!("{waited} {WAIT_FOR_CONNECTION}")).join(why),
+            None => core.with_silent_nodes(format!("{waited} {what}").into()),
         }
     }
 

@@ -60,7 +60,7 @@ impl RecordedMetric {
         let tags = self.key.labels();
         let point = tags.fold(Point::builder(name), |point, tag| point.tag(tag.key(), tag.value()));
         let point = fields.into_iter().fold(point, |point, (name, value)| point.field(name, value));
-        let invalid = |why| PushError::definite(Code::Invalid, &format!("metric {name:?}: {why}"));
+        let invalid = |why| PushError::definite(Code::Invalid, format!("metric {name:?}: {why}"));
         Some(point.at(time).map_err(invalid))
     }
 }

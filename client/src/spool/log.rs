@@ -21,19 +21,20 @@ use super::{
     renewals::SpoolRenewals,
     room::SpoolDiskSpace,
 };
+use crate::error::Explanation;
 
-/// Why points could not be spooled. The message becomes the detail of an error, with its advice.
+/// Why points could not be spooled.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum KeepError {
     /// The spool has reached `max_bytes`.
-    #[error("the spool {} is full: {bytes} of {limit} bytes; help: raise max_bytes, or delete files from the spool's 'refused' directory", .directory.display())]
+    #[error("the spool {} is full: {bytes} of {limit} bytes", .directory.display())]
     Full { directory: PathBuf, bytes: u64, limit: u64 },
     /// The file system has too little free space.
-    #[error("too little space on the disk of the spool {}; help: free disk space, for example in the spool's 'refused' directory", .0.display())]
+    #[error("too little space on the disk of the spool {}", .0.display())]
     DiskFull(PathBuf),
     /// The disk has failed. Unlike after the other errors, the record may be on disk, and the next
     /// process may send it.
-    #[error("the spool {} cannot be written: {}; help: check the disk of the spool", .0.display(), .1)]
+    #[error("the spool {} cannot be written: {}", .0.display(), .1)]
     Io(PathBuf, Arc<io::Error>),
     /// The spool is closed.
     #[error("the spool is closed")]
@@ -48,6 +49,18 @@ impl KeepError {
             Self::Io(..) => Code::Io,
             Self::Closed => Code::ShuttingDown,
         }
+    }
+
+    pub(crate) fn explanation(&self) -> Explanation {
+        let remedy = match self {
+            Self::Full { .. } => {
+                "raise max_bytes, or delete files from the spool's 'refused' directory"
+            }
+            Self::DiskFull(_) => "free disk space, for example in the spool's 'refused' directory",
+            Self::Io(..) => "check the disk of the spool",
+            Self::Closed => return self.to_string().into(),
+        };
+        Explanation::with_remedy(self.to_string(), remedy)
     }
 }
 

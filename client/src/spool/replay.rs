@@ -214,6 +214,7 @@ impl SpoolReplay {
                 self.end(records).await;
             }
             Err(error) => {
+                let error = format!("{:#}", error.explanation());
                 tracing::warn!(%error, "cannot move refused points to the spool's 'refused' directory; they stay in the \
                     spool until that succeeds");
                 self.refusals.wait();

@@ -201,6 +201,7 @@ impl SpoolStore {
         match self.submit(SpoolLogRequest::Renewed(all), 0).await {
             Ok(()) | Err(KeepError::Closed) => {}
             Err(error) => {
+                let error = format!("{:#}", error.explanation());
                 tracing::warn!(%error, "cannot save the new versions of spooled points; after a \
                     restart, they may overwrite newer values");
             }

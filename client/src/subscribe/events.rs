@@ -35,6 +35,7 @@ pub enum Event {
 /// [`Subscription::take_missing_times`](super::Subscription::take_missing_times) says which times
 /// they may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Gap {
     /// The shard.
     pub shard: ShardId,

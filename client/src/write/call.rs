@@ -38,7 +38,7 @@ use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
     core::{ClientCore, cluster, field_claims::FieldTypeClaim, versions::WriteOrderTicket},
-    error::{Advice, Certainty, Error, FailedRows, RowId, WriteError},
+    error::{Advice, Certainty, Error, Explanation, FailedRows, RowId, WriteError},
     history::{HistoryRecorder, Step},
     receipt::{Dropped, Receipt},
 };
@@ -75,7 +75,7 @@ pub(crate) fn interrupted(
     certainty: Certainty,
 ) -> WriteError {
     let rows = only.map_or_else(|| all_rows(batch), row_ids);
-    let (code, detail) = core.closed().into_reason();
+    let (code, why) = core.closed().into_reason();
     let receipt = Receipt {
         version: options.version.unwrap_or(Version(0)),
         meta_index: MetaIndex(0),
@@ -85,7 +85,7 @@ pub(crate) fn interrupted(
         history: None,
         follows_partial_write: false,
     };
-    let failed = vec![FailedRows { rows, shard: None, code, certainty, detail }];
+    let failed = vec![FailedRows::new(rows, None, code, certainty, why)];
     WriteError { receipt: Box::new(receipt), failed }
 }
 
@@ -266,8 +266,8 @@ impl<'a> WriteCoordinator<'a> {
             Err(error) => {
                 self.take_version();
                 let rows = only.map_or_else(|| all_rows(self.batch), row_ids);
-                let (code, detail) = error.into_reason();
-                self.fail(rows, code, detail);
+                let (code, why) = error.into_reason();
+                self.fail(rows, code, why);
                 None
             }
         }
@@ -290,7 +290,7 @@ impl<'a> WriteCoordinator<'a> {
         let map = self.core.topology.map();
         if map.index == MetaIndex(0) {
             let why = self.core.last_failure();
-            let why = why.unwrap_or_else(|| "no node has sent the cluster map".to_owned());
+            let why = why.unwrap_or_else(|| "no node has sent the cluster map".into());
             return Err(Error::refused(Code::Unavailable, why));
         }
         let map = self.create_database(map, database).await?;
@@ -463,10 +463,9 @@ impl<'a> WriteCoordinator<'a> {
         self.outcomes.failed.extend(refused);
     }
 
-    pub(super) fn fail(&mut self, rows: Vec<RowId>, code: Code, detail: String) {
+    pub(super) fn fail(&mut self, rows: Vec<RowId>, code: Code, why: impl Into<Explanation>) {
         if !rows.is_empty() {
-            let certainty = Certainty::Definite;
-            self.refuse(vec![FailedRows { rows, shard: None, code, certainty, detail }]);
+            self.refuse(vec![FailedRows::new(rows, None, code, Certainty::Definite, why.into())]);
         }
     }
 
@@ -503,7 +502,10 @@ fn find_policy(
 ) -> Result<(DatabaseId, PolicyId), Error> {
     let found: &Database = map.database_named(database).ok_or_else(|| {
         let advice = Advice::CreateDatabase(database.to_owned());
-        Error::refused(Code::DatabaseNotFound, Advice::attach(&format!("{database:?}"), [advice]))
+        Error::refused(
+            Code::DatabaseNotFound,
+            Explanation::new(format!("{database:?}")).advise([advice]),
+        )
     })?;
     crate::lookup::check_changeable(found)?;
     let policy: &Policy = found.policy_named(policy).ok_or_else(|| {

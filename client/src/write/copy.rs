@@ -162,7 +162,7 @@ impl CopyTask {
     }
 
     async fn report_down(&self) {
-        let detail = format!("node {} is down", self.core.name_of(self.owner));
+        let detail = format!("node {} is down", self.core.name_of(self.owner)).into();
         let code = Code::Unavailable;
         self.send(ReplicaWriteEvent::Failed { owner: self.index, sent: false, code, detail }).await;
     }

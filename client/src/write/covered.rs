@@ -32,13 +32,17 @@ use quorate_protocol::{
 
 use super::{WriteCoordinator, outcomes::AcknowledgedPart, route::RowSelection, rows::row_ids};
 use crate::{
-    error::{Certainty, FailedRows, RowId},
+    error::{Certainty, Explanation, FailedRows, RowId},
     receipt::{CopyState, OwnerCopy, PartReceipt},
 };
 
-/// The detail text for rows that fail with [`Code::Deleted`].
-pub(super) const REASON: &str = "the write is older than the deletion, so the values that it covers are not stored; \
-                                 help: write them again as a new write if they are still needed";
+/// The explanation for rows that fail with [`Code::Deleted`].
+pub(super) fn explanation() -> Explanation {
+    Explanation::with_remedy(
+        "the write is older than the deletion, so the values that it covers are not stored",
+        "write them again as a new write if they are still needed",
+    )
+}
 
 /// Collects the rows of one part that nodes report as covered by a deletion.
 #[derive(Debug, Default)]
@@ -104,12 +108,10 @@ impl WriteCoordinator<'_> {
             }
             receipt.rows = receipt.rows.saturating_sub(deleted.len() + retired.len());
 
-            let failed = (!deleted.is_empty()).then(|| FailedRows {
-                rows: deleted.into_iter().collect(),
-                shard: Some(receipt.shard),
-                code: Code::Deleted,
-                certainty: Certainty::Definite,
-                detail: REASON.to_owned(),
+            let failed = (!deleted.is_empty()).then(|| {
+                let rows = deleted.into_iter().collect();
+                let shard = Some(receipt.shard);
+                FailedRows::new(rows, shard, Code::Deleted, Certainty::Definite, explanation())
             });
             self.outcomes.failed.extend(failed);
             if has_values(&receipt) {

@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     core::versions::{ReportedVersions, ResendVersions},
-    error::detail::with_remedy,
+    error::Explanation,
 };
 
 /// The bytes of budget charged for each task of a part. Without this charge, small parts would use
@@ -101,7 +101,7 @@ impl WriteCoordinator<'_> {
                             // All rows have the same series and time, so they form one row on the
                             // wire.
                             let detail = "the rows of one series and time are together too large for one request";
-                            self.fail(row_ids(&selection), Code::TooLarge, detail.to_owned());
+                            self.fail(row_ids(&selection), Code::TooLarge, detail);
                         }
                         continue;
                     }
@@ -113,7 +113,7 @@ impl WriteCoordinator<'_> {
                     Err(EncodeError::Empty)
                         if !self.dropped_fields.rows(self.batch, &selection).is_empty() =>
                     {
-                        self.fail(row_ids(&selection), Code::Deleted, covered::REASON.to_owned());
+                        self.fail(row_ids(&selection), Code::Deleted, covered::explanation());
                         continue;
                     }
                     Err(error) => {
@@ -124,8 +124,10 @@ impl WriteCoordinator<'_> {
 
                 let tasks = 1 + shard.owners.len();
                 let Some(reservation) = self.reserve(bytes.len() + tasks * TASK_BYTES).await else {
-                    let detail =
-                        with_remedy("the client's budget is full", "wait or raise budget_bytes");
+                    let detail = Explanation::with_remedy(
+                        "the client's budget is full",
+                        "wait or raise budget_bytes",
+                    );
                     self.fail(row_ids(&selection), Code::Busy, detail);
                     continue;
                 };

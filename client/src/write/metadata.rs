@@ -40,7 +40,7 @@ use crate::{
         cluster,
         metadata_requests::{MissingItem, OtherRequest},
     },
-    error::{Error, RowId, detail::with_remedy},
+    error::{Error, Explanation, RowId},
     history::Step as Note,
     write::route::RowSelection,
 };
@@ -79,7 +79,7 @@ struct MetadataToCreate {
 }
 
 /// Why a field or group was not created.
-type CreationRefusal = (Code, String);
+type CreationRefusal = (Code, Explanation);
 
 /// The reasons why fields or groups were not created, if any.
 #[derive(Debug, Default)]
@@ -234,7 +234,7 @@ impl WriteCoordinator<'_> {
             // If there is no refusal, the metadata was created and then dropped again.
             let (code, detail) = refusal.unwrap_or_else(|| {
                 let detail = "the database or policy changed during the write";
-                (Code::StaleMeta, detail.to_owned())
+                (Code::StaleMeta, detail.into())
             });
             self.fail(row_ids(&rows), code, detail);
         }
@@ -283,7 +283,7 @@ impl WriteCoordinator<'_> {
             let change = Change::CreateGroups { policy: missing.policy, times };
             match self.propose(change).await {
                 Ok(Proposed { outcome: Outcome::Partly { code, detail }, .. }) => {
-                    not_created.groups = Some((code, detail));
+                    not_created.groups = Some((code, Explanation::from_node(&detail)));
                 }
                 Ok(_) => {}
                 Err(error) => {
@@ -326,10 +326,7 @@ impl WriteCoordinator<'_> {
         let was_short = had < (asked - self.started).max(MIN_WAIT);
         let is_over = Instant::now() + MIN_WAIT >= self.requirements.deadline;
         if self.outcomes.many_groups.is_some() && error.retryable() && was_short && is_over {
-            return (
-                Code::DeadlineExceeded,
-                "not all shard groups were created in time".to_owned(),
-            );
+            return (Code::DeadlineExceeded, "not all shard groups were created in time".into());
         }
         error.into_reason()
     }
@@ -353,7 +350,7 @@ impl WriteCoordinator<'_> {
             );
             match self.propose(change).await {
                 Ok(Proposed { outcome: Outcome::Partly { code, detail }, .. }) => {
-                    record_refusal(left_out, (code, detail));
+                    record_refusal(left_out, (code, Explanation::from_node(&detail)));
                 }
                 Ok(_) => {}
                 Err(error) if error.code() == Code::TooLarge && fields.len() > 1 => {
@@ -430,7 +427,7 @@ impl MissingMetadata {
 
     /// Returns the explanation to add to a timeout, if the write needs more groups than one command
     /// can create.
-    fn many_groups(&self, map: &ClusterMap) -> Option<String> {
+    fn many_groups(&self, map: &ClusterMap) -> Option<Explanation> {
         let groups = Some(self.times.len()).filter(|groups| *groups > MAX_NEW_GROUPS)?;
         let database = map.database(self.database)?;
         let policy = database.policy(self.policy)?;
@@ -439,9 +436,9 @@ impl MissingMetadata {
             "if the timestamps are correct, retry the write, or first increase the shard duration with \
              'quorate rp alter {arguments}'"
         );
-        Some(with_remedy(
-            &format!("the times of this write need {groups} new shard groups"),
-            &remedy,
+        Some(Explanation::with_remedy(
+            format!("the times of this write need {groups} new shard groups"),
+            remedy,
         ))
     }
 
@@ -529,7 +526,7 @@ mod tests {
         let told = |codes: &[Code]| {
             let mut told = None;
             for code in codes.iter() {
-                record_refusal(&mut told, (*code, code.to_string()));
+                record_refusal(&mut told, (*code, code.to_string().into()));
             }
             told.map(|(code, _)| code)
         };
@@ -538,7 +535,7 @@ mod tests {
         assert_eq!(told(&[limit, Code::NoLeader, future, Code::Busy]), Some(Code::NoLeader));
         assert_eq!(told(&[limit, future]), Some(limit));
 
-        let reason = |code: Code| Some((code, String::new()));
+        let reason = |code: Code| Some((code, Explanation::default()));
         let mut not_created = NotCreated { fields: reason(limit), groups: None };
         not_created.join(NotCreated { fields: None, groups: reason(Code::NoLeader) });
         // Each row gets the error for its own missing metadata.

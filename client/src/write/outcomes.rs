@@ -16,10 +16,7 @@ use super::{
 };
 use crate::{
     core::versions::{ResendVersionTable, ResendVersions, WriteOrderTicket},
-    error::{
-        Certainty, FailedRows, RUNTIME_STOPPED, RowId, WriteError,
-        detail::{edit_facts, with_remedy},
-    },
+    error::{Certainty, Explanation, FailedRows, RowId, WriteError},
     history::{HistoryRecorder, Step},
     receipt::{Dropped, PartReceipt, Receipt},
 };
@@ -73,7 +70,7 @@ pub(super) struct WriteOutcomes {
     pub(super) follows_partial_write: bool,
     /// An explanation to add to a timeout, if the write needs so many new shard groups that they
     /// are the likely cause.
-    pub(super) many_groups: Option<String>,
+    pub(super) many_groups: Option<Explanation>,
 }
 
 impl WriteOutcomes {
@@ -90,13 +87,13 @@ impl WriteOutcomes {
             // A part's task always sends its result, unless its runtime drops it.
             let Ok(PartResult { receipt, failure, covered, version, needs_version }) = result.await
             else {
-                self.failed.push(FailedRows {
-                    rows: row_ids(&rows),
-                    shard: Some(shard),
-                    code: Code::ShuttingDown,
-                    certainty: Certainty::Indefinite,
-                    detail: RUNTIME_STOPPED.to_owned(),
-                });
+                self.failed.push(FailedRows::new(
+                    row_ids(&rows),
+                    Some(shard),
+                    Code::ShuttingDown,
+                    Certainty::Indefinite,
+                    Explanation::runtime_stopped(),
+                ));
                 continue;
             };
 
@@ -116,13 +113,13 @@ impl WriteOutcomes {
                 continue;
             };
 
-            let failed = FailedRows {
-                rows: row_ids(&rows),
-                shard: Some(shard),
-                code: failure.code,
-                certainty: failure.certainty,
-                detail: failure.detail,
-            };
+            let failed = FailedRows::new(
+                row_ids(&rows),
+                Some(shard),
+                failure.code,
+                failure.certainty,
+                failure.detail,
+            );
             if failure.moved.is_some() {
                 newest = newest.max(failure.moved);
                 moved.push((receipt, failed));
@@ -150,16 +147,16 @@ impl WriteOutcomes {
         if let Some(ticket) = ticket {
             ticket.note_covered_rows();
         }
-        let failed = FailedRows {
-            rows: row_ids(&rows),
-            shard: Some(receipt.shard),
-            code: Code::StaleMeta,
-            certainty: Certainty::Indefinite,
-            detail: with_remedy(
+        let failed = FailedRows::new(
+            row_ids(&rows),
+            Some(receipt.shard),
+            Code::StaleMeta,
+            Certainty::Indefinite,
+            Explanation::with_remedy(
                 "a deletion covers some of these rows",
                 "retry the write to find out which rows are affected",
             ),
-        };
+        );
         self.parts.push((PartReceipt { reached: false, ..receipt }, Some(failed)));
     }
 
@@ -199,7 +196,8 @@ impl WriteOutcomes {
                 matches!(failed.code, Code::DeadlineExceeded | Code::Busy)
             };
             if let Some(first) = first.filter(is_late) {
-                first.detail = edit_facts(&first.detail, |facts| format!("{facts}: {cause}"));
+                first.detail = format!("{}: {cause}", first.detail);
+                first.advice.extend(cause.advice);
             }
         }
 

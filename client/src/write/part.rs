@@ -51,7 +51,7 @@ use crate::{
         backlog::BacklogEntry,
         versions::{ReportedVersions, WriteOrderTicket},
     },
-    error::{Certainty, detail::edit_facts},
+    error::{Certainty, Explanation},
     history::{HistoryRecorder, Step},
     pool::Pass,
     receipt::{CopyState, OwnerCopy, PartReceipt, copy_progress::ProgressPublisher},
@@ -141,7 +141,7 @@ pub(crate) struct WriteRequirements {
 pub(crate) struct PartFailure {
     pub(crate) code: Code,
     pub(crate) certainty: Certainty,
-    pub(crate) detail: String,
+    pub(crate) detail: Explanation,
     /// Set if no node has the part or ever will, because its shard group has changed. The value is
     /// the map index of that change.
     pub(crate) moved: Option<MetaIndex>,
@@ -251,10 +251,10 @@ struct AckCollector {
     /// Owners for whom no live node takes a hint at the moment.
     without_hint_holder: BTreeSet<usize>,
     has_met_full_queue: bool,
-    failure: Option<(Code, String)>,
+    failure: Option<(Code, Explanation)>,
     /// The code and text from an owner that refused the part because of its own clock, limit or
     /// map. This is reported as the reason if the part fails definitely.
-    refusal: Option<(Code, String)>,
+    refusal: Option<(Code, Explanation)>,
     /// The newest map index at which an owner reported that the part's group has changed.
     moved: Option<MetaIndex>,
     /// Whether an owner has refused the part because the shard has other owners now.
@@ -292,8 +292,8 @@ impl AckCollector {
             );
             // The owners may be up and refuse only this client.
             let detail = match self.core.refusal(&self.part.owners) {
-                Some(why) => format!("shard {}: {why}", self.part.shard),
-                None => self.core.with_silent_nodes(detail),
+                Some(why) => why.map_facts(|why| format!("shard {}: {why}", self.part.shard)),
+                None => self.core.with_silent_nodes(detail.into()),
             };
             self.failure = Some((Code::Unavailable, detail));
             self.states.fill(CopyState::Refused);
@@ -446,7 +446,7 @@ impl AckCollector {
                             self.states.len(),
                             self.requirements.level
                         );
-                        self.failure = Some((Code::DeadlineExceeded, detail));
+                        self.failure = Some((Code::DeadlineExceeded, detail.into()));
                     }
                     self.reply(Certainty::Indefinite);
                 }
@@ -630,12 +630,12 @@ impl AckCollector {
         let failure = (!reached).then(|| {
             let of_all = self.refusal.take().filter(|_| certainty == Certainty::Definite);
             let failure = of_all.or_else(|| self.failure.clone());
-            let (code, mut detail) = failure.unwrap_or((Code::Unavailable, String::new()));
+            let (code, mut detail) = failure.unwrap_or((Code::Unavailable, Explanation::default()));
             if self.requirements.level == Level::Any
                 && code == Code::Unavailable
                 && self.has_met_full_queue
             {
-                detail = edit_facts(&detail, |facts| {
+                detail = detail.map_facts(|facts| {
                     format!("{facts}, and the hint queues of the other nodes are full")
                 });
             }

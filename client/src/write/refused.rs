@@ -161,7 +161,7 @@ impl WriteCoordinator<'_> {
         if Instant::now() >= self.requirements.deadline {
             let rows = mem::take(waiting).concat();
             let detail = "nodes have refused some rows, and the write timed out before the remaining rows could be resent";
-            self.fail(rows, Code::DeadlineExceeded, detail.to_owned());
+            self.fail(rows, Code::DeadlineExceeded, detail);
             return false;
         }
 
@@ -196,7 +196,7 @@ impl WriteCoordinator<'_> {
                 };
                 let detail =
                     refusal_detail(&format!("node {}", self.core.name_of(node)), Some(code));
-                at_fault.push(FailedRows { rows, code, detail, ..failed.clone() });
+                at_fault.push(FailedRows::new(rows, failed.shard, code, failed.certainty, detail));
             } else if is_divided {
                 self.outcomes.pieces.push(rows);
             } else if let Some(halves) = split_in_half(&rows, failed.code, place) {

@@ -24,7 +24,7 @@ use super::{WhenBudgetFull, WriteCoordinator, rows::with_duplicates, selection};
 use crate::{
     config::WriteOptions,
     core::ClientCore,
-    error::{Certainty, FailedRows, RowId, WriteError, WriteErrorKind, detail::with_remedy},
+    error::{Certainty, Explanation, FailedRows, RowId, WriteError, WriteErrorKind},
     receipt::Receipt,
 };
 
@@ -41,8 +41,8 @@ pub(crate) async fn resend(
     let follows_partial_write = failed.kind() == WriteErrorKind::Partial;
     if let Some(strange) = failed.rows().find(|row| !has(batch, *row)) {
         let RowId { measurement, row } = strange;
-        let detail = with_remedy(
-            &format!("row {row} of measurement {measurement} is not in this batch"),
+        let why = Explanation::with_remedy(
+            format!("row {row} of measurement {measurement} is not in this batch"),
             "resend the one that failed",
         );
         let receipt = Receipt {
@@ -55,13 +55,9 @@ pub(crate) async fn resend(
             follows_partial_write,
         };
         let certainties = failed.failed.iter().map(|failure| failure.certainty);
-        let failed = FailedRows {
-            rows: failed.rows().collect(),
-            shard: None,
-            code: Code::Malformed,
-            certainty: certainties.max().unwrap_or(Certainty::Definite),
-            detail,
-        };
+        let certainty = certainties.max().unwrap_or(Certainty::Definite);
+        let failed =
+            FailedRows::new(failed.rows().collect(), None, Code::Malformed, certainty, why);
         return Err(WriteError { receipt: Box::new(receipt), failed: vec![failed] });
     }
 

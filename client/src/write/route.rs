@@ -26,7 +26,7 @@ use super::{
     TypeConflict, dropped_fields::DroppedNames, new_fields::choose, rows::with_duplicates,
 };
 use crate::{
-    error::{Certainty, FailedRows, RowId, detail::with_remedy},
+    error::{Certainty, Explanation, FailedRows, RowId},
     receipt::Dropped,
 };
 
@@ -190,7 +190,7 @@ fn classify_rows(
                     written_type: column.kind(),
                 };
                 let advice = conflict.advice_for_sender(rules.convert_integers);
-                let detail = with_remedy(&conflict.describe(), &advice);
+                let detail = Explanation::with_remedy(conflict.describe(), advice);
                 router.refuse(rows, Code::TypeConflict, detail);
             }
             Some(_) => {}
@@ -211,7 +211,7 @@ fn classify_rows(
                 dispositions[*row] = RowDisposition::Refused;
             }
             let (code, detail) = fault.reason();
-            router.refuse(rows.into_iter().map(id).collect(), code, detail);
+            router.refuse(rows.into_iter().map(id).collect(), code, detail.into());
         }
     }
 
@@ -274,9 +274,9 @@ impl RowRouter<'_> {
         true
     }
 
-    fn refuse(&mut self, rows: Vec<RowId>, code: Code, detail: String) {
+    fn refuse(&mut self, rows: Vec<RowId>, code: Code, why: Explanation) {
         let certainty = Certainty::Definite;
-        self.routed.refused.push(FailedRows { rows, shard: None, code, certainty, detail });
+        self.routed.refused.push(FailedRows::new(rows, None, code, certainty, why));
     }
 
     fn is_dropped(&self, time: i64) -> bool {

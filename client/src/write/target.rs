@@ -16,7 +16,7 @@ use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
     core::{ClientCore, cluster, versions::WriteOrderTicket},
-    error::{Advice, Error, WriteError},
+    error::{Advice, Error, Explanation, WriteError},
     receipt::Receipt,
 };
 
@@ -89,7 +89,8 @@ impl WriteCoordinator<'_> {
             // operator has created the database.
             Err(error) => {
                 let facts = format!("{name:?}, and this writer cannot create it ({error})");
-                let detail = Advice::attach(&facts, [Advice::CreateDatabase(name.to_owned())]);
+                let detail =
+                    Explanation::new(facts).advise([Advice::CreateDatabase(name.to_owned())]);
                 return Err(Error::refused(Code::DatabaseNotFound, detail));
             }
         }

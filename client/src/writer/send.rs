@@ -215,16 +215,15 @@ pub(super) fn resolve(
         Ok(receipt) => (receipt, &[][..]),
         Err(error) => (error.receipt.as_ref(), &error.failed[..]),
     };
-    let failed = FailuresByRow::of(failed);
+    let mut failed = errors_by_row(failed, version);
 
     let mut left = Vec::new();
     let mut refused = Vec::new();
     let mut written = 0;
     let mut dropped = 0;
     for mut push in pushes {
-        let outcome = match failed.by_row.get(&push.row) {
-            Some(at) => {
-                let mut error = failed.error(*at, version);
+        let outcome = match failed.remove(&push.row) {
+            Some(mut error) => {
                 push.is_doubtful |= error.certainty == Certainty::Indefinite;
                 if push.is_doubtful {
                     error.certainty = Certainty::Indefinite;
@@ -284,22 +283,12 @@ pub(super) fn fail(shared: &SharedWriterState, failed: Vec<(PendingPush, PushErr
 }
 
 /// The failures of one attempt, by row.
-struct FailuresByRow<'a> {
-    failures: &'a [FailedRows],
-    by_row: HashMap<RowId, usize>,
-    details: Vec<Arc<str>>,
-}
-
-impl<'a> FailuresByRow<'a> {
-    fn of(all: &'a [FailedRows]) -> Self {
-        let rows =
-            (0..).zip(all).flat_map(|(at, failed)| failed.rows.iter().map(move |r| (*r, at)));
-        let details = all.iter().map(|failed| failed.detail.as_str().into()).collect();
-        Self { failures: all, by_row: rows.collect(), details }
+fn errors_by_row(failures: &[FailedRows], version: Version) -> HashMap<RowId, PushError> {
+    let mut errors = HashMap::new();
+    for failed in failures {
+        let error =
+            PushError::new(failed.code, failed.certainty, Some(version), failed.explanation());
+        errors.extend(failed.rows.iter().map(|row| (*row, error.clone())));
     }
-
-    fn error(&self, at: usize, version: Version) -> PushError {
-        let FailedRows { code, certainty, .. } = self.failures[at];
-        PushError { code, certainty, version: Some(version), detail: Arc::clone(&self.details[at]) }
-    }
+    errors
 }

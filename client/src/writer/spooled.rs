@@ -25,7 +25,7 @@ use super::{
     stats::WriterCounters,
 };
 use crate::{
-    error::{Certainty, detail::join},
+    error::{Certainty, Explanation},
     spool::{SpoolEntry, SpoolStore, is_permanent_refusal},
     write::{route::RowSelection, selection},
 };
@@ -149,13 +149,12 @@ pub(super) async fn send(mut slot: InFlightSlot, points: BatchedPoints, store: A
                         Certainty::Definite => "the cluster has not stored the point",
                         Certainty::Indefinite => "the cluster may or may not have the point",
                     };
-                    let detail = join(&why.to_string(), &format!("{outcome}: {error:#}"));
+                    let cluster = Explanation::new(format!("{outcome}: {error}"));
+                    let causes = why.explanation().join(cluster.advise(error.advice()));
                     let is_doubtful = why.code() == Code::Io;
                     let certainty =
                         if is_doubtful { Certainty::Indefinite } else { error.certainty };
-                    let code = why.code();
-                    let detail = detail.into();
-                    (push, PushError { code, certainty, detail, version: Some(version) })
+                    (push, PushError::new(why.code(), certainty, Some(version), causes))
                 };
                 fail(&shared, failed.into_iter().map(both).collect());
             }
@@ -184,9 +183,10 @@ async fn set_aside(
     let entry = SpoolEntry::new(batch, &rows, version, policy).refused(&reasons);
 
     if let Err(why) = store.keep(entry, ticket, None).await {
+        let unsaved = why.explanation().map_facts(|why| format!("the point is not saved: {why}"));
         for (_, error) in &mut refused {
-            error.certainty = Certainty::Indefinite;
-            error.detail = join(&error.detail, &format!("the point is not saved: {why}")).into();
+            let causes = error.explanation().join(unsaved.clone());
+            *error = PushError::new(error.code, Certainty::Indefinite, error.version, causes);
         }
     }
     fail(shared, refused);

@@ -48,16 +48,13 @@ impl Writable<via::Point> for Point {
 
 impl<T: ToPoint + PointTime> Writable<via::OwnTime> for T {
     fn writable_point(&self, _: impl FnOnce() -> i64) -> Result<Cow<'_, Point>, PointError> {
-        // A type may override `to_point`, so call that. The builder is used only to get a more
-        // detailed error.
-        let named = |error| self.to_builder().finish(self.point_time()).err().unwrap_or(error);
-        self.to_point().map(Cow::Owned).map_err(named)
+        self.to_point().map(Cow::Owned)
     }
 }
 
 impl<T: ToPoint + Untimed> Writable<via::CallTime> for T {
     fn writable_point(&self, now: impl FnOnce() -> i64) -> Result<Cow<'_, Point>, PointError> {
-        self.to_builder().finish(now()).map(Cow::Owned)
+        self.to_builder().at(now()).map(Cow::Owned)
     }
 }
 

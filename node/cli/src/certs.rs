@@ -202,7 +202,7 @@ impl CertOutputFlags {
 impl LeafCertFlags {
     fn authority(&self) -> Result<Authority, Fail> {
         let config = Config { leaf_validity_days: self.days, ..Config::default() };
-        Authority::open(&self.dir, config).map_err(Fail::failed)
+        Authority::open(&self.dir, config).map_err(Fail::advised)
     }
 }
 
@@ -216,13 +216,13 @@ pub(crate) fn run(command: &CertsCommand, env: &Env) -> Result<(), Fail> {
             }
             let config = Config { ca_validity_days: ca.days, ..Config::default() };
             Authority::create(&ca.dir, &ca.cluster, config, now, ca.common.existing())
-                .map_err(Fail::failed)?;
+                .map_err(Fail::advised)?;
             ca.common.report_created("CA of cluster", &ca.cluster, &ca.dir)
         }
         CertsCommand::Node(NodeCertArgs { leaf, san }) => {
             let existing = leaf.common.existing();
             let made = leaf.authority()?.issue_node(&leaf.dir, &leaf.name, san, now, existing);
-            leaf.common.report_created("node", &leaf.name, &made.map_err(Fail::failed)?)
+            leaf.common.report_created("node", &leaf.name, &made.map_err(Fail::advised)?)
         }
         CertsCommand::Client(ClientCertArgs { leaf, role, san }) => {
             if !san.is_empty() {
@@ -233,12 +233,12 @@ pub(crate) fn run(command: &CertsCommand, env: &Env) -> Result<(), Fail> {
             let roles = roles(role);
             let existing = leaf.common.existing();
             let made = leaf.authority()?.issue_client(&leaf.dir, &leaf.name, roles, now, existing);
-            leaf.common.report_created("client", &leaf.name, &made.map_err(Fail::failed)?)
+            leaf.common.report_created("client", &leaf.name, &made.map_err(Fail::advised)?)
         }
         CertsCommand::Extend(args) => extend::run(args),
         CertsCommand::Request(asked) => {
             let made = request(&asked.dir, &asked.name, &asked.san, asked.common.existing());
-            asked.common.report_created("request of", &asked.name, &made.map_err(Fail::failed)?)
+            asked.common.report_created("request of", &asked.name, &made.map_err(Fail::advised)?)
         }
         CertsCommand::Sign(sign) => {
             if sign.kind == CertHolderKind::Node && !sign.role.is_empty() {
@@ -250,11 +250,11 @@ pub(crate) fn run(command: &CertsCommand, env: &Env) -> Result<(), Fail> {
                 CertHolderKind::Client => Bearer::Client(roles(&sign.role)),
             };
             let config = Config { leaf_validity_days: sign.days, ..Config::default() };
-            let authority = Authority::open(&sign.dir, config).map_err(Fail::failed)?;
+            let authority = Authority::open(&sign.dir, config).map_err(Fail::advised)?;
 
             let existing = sign.common.existing();
             let made = authority.sign_request(&sign.dir, &sign.file, bearer, now, existing);
-            let made = made.map_err(Fail::failed)?;
+            let made = made.map_err(Fail::advised)?;
             let name = made.file_name().unwrap_or_default().to_string_lossy().into_owned();
             sign.common.report_created("certificate of", &name, &made)
         }
@@ -270,7 +270,7 @@ pub(crate) fn roles(given: &[Role]) -> Roles {
 }
 
 fn print(args: &ShowCertArgs, now: UnixTime) -> Result<(), Fail> {
-    let mut found = show(&args.path, now).map_err(Fail::failed)?;
+    let mut found = show(&args.path, now).map_err(Fail::advised)?;
     // The holder's own certificate comes before its CAs, because people and scripts take the first
     // serial number.
     let own = args.path.join(LEAF_CERT).display().to_string();

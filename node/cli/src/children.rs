@@ -82,7 +82,7 @@ impl ChildCluster {
         now: UnixTime,
     ) -> Result<Self, Fail> {
         let names: Vec<String> = (0..setup.nodes).map(node_name).collect();
-        make_certificates(&dir.join(PKI), setup, &names, now).map_err(Fail::failed)?;
+        make_certificates(&dir.join(PKI), setup, &names, now).map_err(Fail::advised)?;
         let mut cluster = Self::new(dir)?;
         // The nodes start one by one, so that their ids follow their names.
         for name in &names {
@@ -128,7 +128,7 @@ impl ChildCluster {
 
     /// The identity of one of the clients.
     pub(crate) fn credentials(&self, name: &str, now: UnixTime) -> Result<Credentials, Fail> {
-        Credentials::load(&self.dir.join(PKI).join(name), now).map_err(Fail::failed)
+        Credentials::load(&self.dir.join(PKI).join(name), now).map_err(Fail::advised)
     }
 
     /// The command line with which a user can start this node again.

@@ -16,7 +16,8 @@ use std::{
 use clap::Args;
 use quorate_certs::{Credentials, Invitation, UnixTime, invitation};
 use quorate_client::{
-    Client, ClientBuilder, ClientConfig, Env, Error, config::Translation, transport::translation,
+    Client, ClientBuilder, ClientConfig, Env, Error, config::Translation, error::Explanation,
+    transport::translation,
 };
 use quorate_protocol::{
     consistency::Level,
@@ -27,7 +28,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{
     dev::directory,
-    fail::{Fail, in_one_line},
+    fail::{Diagnostic, Fail},
     host::HostDirectory,
     tell, tell_with_help,
 };
@@ -68,7 +69,8 @@ pub(crate) struct SeedFlags {
 }
 
 fn parse_translation(text: &str) -> Result<Translation, String> {
-    text.parse::<Translation>().map_err(|error| in_one_line(&error.to_string()))
+    text.parse::<Translation>()
+        .map_err(|error| Diagnostic::from(Explanation::of(&error)).in_one_line())
 }
 
 /// The flags of a command that talks to a cluster and prints a result.
@@ -286,8 +288,8 @@ impl SeedFlags {
             (None, Some(_)) => Ok(None),
         };
 
-        if let Some(mut invitation) = invitation.map_err(Fail::failed)? {
-            let credentials = invitation.credentials(unix_time(env)).map_err(Fail::failed)?;
+        if let Some(mut invitation) = invitation.map_err(Fail::advised)? {
+            let credentials = invitation.credentials(unix_time(env)).map_err(Fail::advised)?;
             let own = std::mem::take(&mut invitation.seeds);
             let seeds = if self.connect.is_empty() { own } else { self.connect.clone() };
             return Ok(ConnectTarget {
@@ -303,7 +305,7 @@ impl SeedFlags {
         let ClusterContact { local_node, seeds, certs, host } =
             if self.are_given() { self.given()? } else { local_cluster()? };
         let credentials = Credentials::load(&certs, unix_time(env))
-            .map_err(|error| Fail::failed(error.for_client()))?;
+            .map_err(|error| Fail::advised(error.for_client()))?;
         Ok(ConnectTarget {
             host,
             local_node,
@@ -380,7 +382,7 @@ pub(crate) fn explain_invitation(error: Error) -> Fail {
 
 /// The text of a failure to connect, with advice if an address seems to be that of a gateway.
 pub(crate) fn describe(error: &Error) -> String {
-    let line = in_one_line(&format!("{error:#}"));
+    let line = Diagnostic::advised(error, &error.advice()).in_one_line();
     if is_silent_http_port(error) { format!("{line}; {HTTP_PORT_ADVICE}") } else { line }
 }
 
@@ -466,12 +468,7 @@ mod tests {
 
     #[test]
     fn only_a_silent_port_8086_gets_the_advice_on_ports() {
-        let text = |seeds: &str| {
-            describe(&Error::Unreachable {
-                seeds: seeds.to_owned(),
-                reason: "no answer".to_owned(),
-            })
-        };
+        let text = |seeds: &str| describe(&Error::unreachable(seeds, "no answer"));
         for seeds in ["db:8086", "[::1]:8086", "n1:7100,n2:8086", "n1:8086 or 127.0.0.1:7100"] {
             assert!(text(seeds).ends_with(&format!("no answer; {HTTP_PORT_ADVICE}")), "{seeds}");
         }

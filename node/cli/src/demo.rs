@@ -162,7 +162,7 @@ fn report(results: &DemoResults, seconds: f64, json: bool) -> Result<(), Fail> {
     if complaints.is_empty() {
         return Ok(());
     }
-    Err(Fail::Failed(format!("the demo failed: {}", complaints.join("; "))))
+    Err(Fail::failed(format!("the demo failed: {}", complaints.join("; "))))
 }
 
 /// Connects as one of the clients of [`CLUSTER_SPEC`].

@@ -228,7 +228,7 @@ async fn supervise(
         while let Some(ended) = cluster.reap() {
             let ended = format!("{ended}; restart 'quorate dev' to start it again");
             if cluster.members.iter().all(|member| member.pid().is_none()) {
-                return Err(Fail::Failed(ended));
+                return Err(Fail::failed(ended));
             }
             tell(&format!("warning: {ended}"));
         }

@@ -359,6 +359,7 @@ mod tests {
             Gateway::check_at(&args.listen, &args.settings().unwrap().0).map_err(refused)
         };
         let Err(Fail::Usage(why)) = check(&[]) else { panic!("it was taken") };
+        let why = why.to_string();
         assert!(why.contains("--tls-cert") && why.contains("--plain"), "{why}");
         assert!(check(&["--plain"]).is_ok());
     }

@@ -27,7 +27,7 @@ pub fn run(words: Vec<String>, env: Env) -> Pin<Box<dyn Future<Output = Result<(
         match ended {
             Ok(()) | Err(Fail::Closed) => Ok(()),
             Err(Fail::Told) => Err("the command has printed its error".to_owned()),
-            Err(Fail::Failed(text) | Fail::Usage(text)) => Err(text),
+            Err(Fail::Failed(text) | Fail::Usage(text)) => Err(text.to_string()),
         }
     })
 }

@@ -278,7 +278,7 @@ async fn run_once(
     let notice = directories::check(&settings.node.data, &certs)?;
     crate::host::extend::before_start(&certs);
     let time = Some(world.env.certificate_time());
-    let watched = Folder::open(&certs, unix_time(&world.env), time).map_err(Fail::failed)?;
+    let watched = Folder::open(&certs, unix_time(&world.env), time).map_err(Fail::advised)?;
     let credentials = watched.credentials().clone();
 
     let obstacle = Obstacle::default();
@@ -445,7 +445,10 @@ async fn reload(
             }
             // The node keeps its current settings.
             Err(Fail::Usage(why) | Fail::Failed(why)) => {
-                tracing::error!(why, "cannot reload the configuration; the current settings stay");
+                tracing::error!(
+                    why = why.to_string(),
+                    "cannot reload the configuration; the current settings stay"
+                );
             }
             Err(Fail::Told | Fail::Closed) => {}
         }
@@ -489,6 +492,7 @@ mod tests {
     fn metrics_are_for_this_machine_only() {
         let open = ["--listen", "127.0.0.1:0", "--http", "0.0.0.0:80"];
         let Err(Fail::Usage(why)) = config(&open) else { panic!("refused") };
+        let why = why.to_string();
         assert!(why.contains("without TLS") && why.contains("127.0.0.1:80"), "{why}");
         assert!(config(&["--listen", "127.0.0.1:0", "--http", "[::1]:80"]).is_ok());
     }
@@ -518,6 +522,7 @@ mod tests {
         assert!(matches!(http(&[]), Err(Fail::Usage(_))));
         std::fs::write(&file, "zone = \"a\"\nfuture_limt_s = 5\n").unwrap();
         let Err(Fail::Usage(text)) = config(&["--config", path]) else { panic!("refused") };
+        let text = text.to_string();
         assert!(text.contains("line 2") && text.contains("future_limt_s"), "{text}");
     }
 }

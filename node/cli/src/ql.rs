@@ -238,7 +238,8 @@ impl QlSession {
 
     /// The failure after [`Self::run`] was cancelled.
     fn interruption(&mut self) -> Fail {
-        Fail::failed(std::mem::take(&mut self.counter).explain(Error::statement("interrupted")))
+        let error = std::mem::take(&mut self.counter).explain(Error::statement("interrupted"));
+        Fail::facts_of(&error).advise(error.advice())
     }
 
     /// Runs statements in order, and prints their answers. `confirm` asks the user to agree to a
@@ -274,7 +275,7 @@ impl QlSession {
                     });
                 }
                 if let Fail::Failed(text) = &fail {
-                    printer.end_statement(Some(&Error::statement(text.clone())))?;
+                    printer.end_statement(Some(&Error::statement(text.in_one_line())))?;
                 }
                 printer.finish()?;
                 return Err(fail);
@@ -372,7 +373,7 @@ mod tests {
             [("query.serie=7", "max_series"), ("max_series=0", "positive"), ("x", "positive")]
         {
             assert!(
-                matches!(set(change), Err(Fail::Usage(text)) if text.contains(words)),
+                matches!(set(change), Err(Fail::Usage(text)) if text.to_string().contains(words)),
                 "{change}"
             );
         }

@@ -51,11 +51,11 @@ fn bad_points_have_their_own_errors() {
     assert_eq!(Point::builder("m").at(0), Err(PointError::NoFields));
     assert_eq!(Point::builder("").field("f", 1.0).at(0), Err(PointError::Empty(Part::Measurement)));
     assert_eq!(base().tag("", "v").at(0), Err(PointError::Empty(Part::TagKey)));
-    assert_eq!(base().tag("k", "").at(0), Err(PointError::Empty(Part::TagValue)));
+    assert_eq!(base().tag("k", "").at(0), Err(PointError::EmptyTag("k".into())));
     assert_eq!(base().field("", 1.0).at(0), Err(PointError::Empty(Part::Field)));
 
-    assert_eq!(base().field("g", f64::NAN).at(0), Err(PointError::NotFinite));
-    assert_eq!(base().field("g", f64::INFINITY).at(0), Err(PointError::NotFinite));
+    assert_eq!(base().field("g", f64::NAN).at(0), Err(PointError::NotFiniteField("g".into())));
+    assert_eq!(base().field("g", f64::INFINITY).at(0), Err(PointError::NotFiniteField("g".into())));
     assert_eq!(base().field("f", 1_i64).at(0), Err(PointError::DuplicateField("f".into())));
     assert_eq!(base().tag("k", "a").tag("k", "b").at(0), Err(PointError::DuplicateTag("k".into())));
 

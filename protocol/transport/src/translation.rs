@@ -7,6 +7,8 @@
 
 use std::{collections::BTreeMap, env, fmt, net::SocketAddr, str::FromStr, sync::Arc};
 
+use quorate_certs::advised::Advised;
+
 /// The environment variable with a table.
 #[doc(hidden)]
 pub const VARIABLE: &str = "QUORATE_TRANSLATE";
@@ -33,11 +35,21 @@ pub struct Translation(Option<Arc<TranslateAddressFn>>);
 
 /// Why a table of addresses cannot be used.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{fault}; help: write ADVERTISED=REACHABLE once for each node, as in '10.0.0.1:7100=localhost:7101,10.0.0.2:7100=localhost:7102'"
-)]
+#[error("{}", self.message())]
 pub struct TranslationError {
     fault: String,
+}
+
+impl Advised for TranslationError {
+    fn facts(&self) -> String {
+        self.fault.clone()
+    }
+
+    fn remedy(&self) -> Option<String> {
+        let remedy = "write ADVERTISED=REACHABLE once for each node, as in \
+                      '10.0.0.1:7100=localhost:7101,10.0.0.2:7100=localhost:7102'";
+        Some(remedy.to_owned())
+    }
 }
 
 impl Translation {

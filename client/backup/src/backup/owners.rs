@@ -9,9 +9,10 @@ use std::{ops::Range, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_client::{
-    Advice, Client, Error, Level,
+    Client, Error, Level,
     admin::{BucketDigest, DigestRange},
     error::Code,
+    error::Explanation,
 };
 use quorate_protocol::{
     aggregate::Windows,
@@ -202,7 +203,7 @@ impl<'a> ShardReplicas<'a> {
 
         if Self::of(self.client, *id).is_none_or(|now| now.shard.epoch != *epoch) {
             let detail = format!("the replicas of shard {id} have changed");
-            return Err(Error::Refused { code: Code::StaleEpoch, detail });
+            return Err(Error::refused(Code::StaleEpoch, detail));
         }
         if answers.len() >= self.quorum() {
             return Ok(answers);
@@ -214,13 +215,9 @@ impl<'a> ShardReplicas<'a> {
         let lasting = errors.iter().map(Error::code).filter(is_final).collect::<Vec<_>>();
         let is_hopeless = owners.len() - lasting.len() < self.quorum();
         let facts = format!("quorum needs {} ({})", self.quorum(), join_errors(&errors));
-        Err(Error::ReadLevel {
-            shard: *id,
-            answered: answers.len(),
-            required: self.quorum(),
-            code: lasting.first().copied().filter(|_| is_hopeless).unwrap_or(Code::Unavailable),
-            reason: Advice::attach(&facts, errors.iter().flat_map(Error::advice)),
-        })
+        let why = Explanation::new(facts).advise(errors.iter().flat_map(Error::advice));
+        let code = lasting.first().copied().filter(|_| is_hopeless).unwrap_or(Code::Unavailable);
+        Err(Error::read_level(*id, answers.len(), self.quorum(), code, why))
     }
 }
 

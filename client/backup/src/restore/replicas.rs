@@ -86,10 +86,8 @@ async fn compare(
 ) -> Result<ReplicaComparison, Error> {
     let map = run.client.map();
     let admin = run.client.admin();
-    let refused = |code, what| ClusterError::Refused {
-        code,
-        detail: format!("restored shard {shard} {what}"),
-    };
+    let refused =
+        |code, what| ClusterError::refused(code, format!("restored shard {shard} {what}"));
     let place = admin.find_shard(&map, shard).ok_or_else(|| refused(Code::ShardGone, "is gone"))?;
     let ask = |node| admin.shard_digest(shard, node, DigestRange::default(), DIGEST_TIMEOUT);
     let answers = join_all(place.shard.owners.iter().copied().map(ask).collect::<Vec<_>>()).await;

@@ -69,13 +69,8 @@ mod tests {
 
     #[test]
     fn a_sender_is_advised_in_parameters_and_a_job_is_not() {
-        let error = QueryError::Cluster(Error::ReadLevel {
-            shard: ShardId(1),
-            answered: 1,
-            required: 2,
-            code: Code::Unavailable,
-            reason: "quorum needs 2".to_owned(),
-        });
+        let error = Error::read_level(ShardId(1), 1, 2, Code::Unavailable, "quorum needs 2".into());
+        let error = QueryError::Cluster(error);
         let facts = "cannot read shard 1: 1 replica answered, and quorum needs 2";
 
         let advice = "the parameter consistency=one reads a single replica, which may lack points";

@@ -72,14 +72,16 @@ impl DroppedInput {
 
     /// The point of the metric `name` with these values is not valid.
     pub(super) fn invalid(name: &str, values: &[f64], error: &PointError) -> Self {
-        let loss = match error {
-            PointError::NotFinite if values.iter().all(|value| value.is_nan()) => {
-                ListenerLossKind::NoValue
-            }
-            PointError::NotFinite => ListenerLossKind::NotFinite,
-            _ => ListenerLossKind::Malformed,
-        };
-        Self { loss, why: format!("{error}: {}", abridged(name)) }
+        let name = abridged(name);
+        if !matches!(error, PointError::NotFiniteField(_)) {
+            return Self::malformed(format!("{error}: {name}"));
+        }
+
+        // The sender knows the name of its metric, and not that of the field.
+        let why = format!("{}: {name}", PointError::NotFinite);
+        let has_value = values.iter().any(|value| !value.is_nan());
+        let loss = if has_value { ListenerLossKind::NotFinite } else { ListenerLossKind::NoValue };
+        Self { loss, why }
     }
 }
 

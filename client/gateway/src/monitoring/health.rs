@@ -4,7 +4,7 @@
 //! that cannot write is not healthy.
 
 use hyper::StatusCode;
-use quorate_client::Advice;
+use quorate_client::{Advice, error::Explanation};
 use serde_json::json;
 
 use crate::{
@@ -27,8 +27,8 @@ pub(crate) fn ping(parameters: &RequestParameters) -> HttpAnswer {
 /// Passes while writes at the gateway's consistency level can succeed. It also fails if the node in
 /// this process has withdrawn from service, as it does when its disk fails.
 pub(crate) fn health(shared: &SharedGatewayState) -> HttpAnswer {
-    let trouble = shared.store.client().cannot_write(shared.config.consistency);
-    let trouble = trouble.as_deref().map(for_operator);
+    let trouble = shared.store.client().write_obstacle(shared.config.consistency);
+    let trouble = trouble.map(for_operator);
     let trouble = trouble.as_deref().or(shared.access.obstacle());
     let trouble = shared.host_trouble.get().and_then(|cause| cause()).or(trouble);
     let (status, name, message) = match trouble {
@@ -42,8 +42,7 @@ pub(crate) fn health(shared: &SharedGatewayState) -> HttpAnswer {
 }
 
 /// Words the advice in the client's reason for an operator, who has the command at hand.
-fn for_operator(reason: &str) -> String {
-    let (facts, advice) = Advice::detach(reason);
+fn for_operator(Explanation { facts, advice, .. }: Explanation) -> String {
     let reword = |advice: Advice| match advice {
         Advice::CheckNodes => Advice::Other("see 'quorate status'".to_owned()),
         other => other,
@@ -67,7 +66,7 @@ mod tests {
 
     #[test]
     fn the_health_message_names_the_command_that_shows_the_nodes() {
-        let reason = Advice::attach("writes fail", [Advice::CheckNodes]);
-        assert_eq!(for_operator(&reason), "writes fail; see 'quorate status'");
+        let reason = Explanation::new("writes fail").advise([Advice::CheckNodes]);
+        assert_eq!(for_operator(reason), "writes fail; see 'quorate status'");
     }
 }

@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 
 use quorate_client::{
-    Advice, ClusterMap, Code, Point,
-    error::Certainty,
+    ClusterMap, Code, Point,
+    error::{Certainty, Explanation},
     protocol::map::Schema,
     protocol::{point::key::SeriesName, schema::FieldType},
     write::TypeConflict,
@@ -44,8 +44,7 @@ pub(crate) struct RejectionReason {
 
 impl RejectionReason {
     /// The reason as the client has given it.
-    pub(super) fn of_cluster(code: Code, detail: &str) -> Self {
-        let (facts, advice) = Advice::detach(detail);
+    pub(super) fn of_cluster(code: Code, Explanation { facts, advice, .. }: Explanation) -> Self {
         let text = if facts.is_empty() { code.to_string() } else { format!("{code}: {facts}") };
         Self { text, advice: worded(&advice) }
     }

@@ -99,7 +99,7 @@ pub(super) async fn push(
             Some(Ok(Pushed::Dropped)) => written.rejected.add_old(point.time()),
             Some(Ok(_)) => written.stored += 1,
             Some(Err(error)) if is_permanent(error.code) => {
-                let reason = || reason(client, to, error.code, &error.detail, Some(point));
+                let reason = || reason(client, to, error.code, error.explanation(), Some(point));
                 written.rejected.note_certainty(error.code, error.certainty);
                 written.rejected.refuse(RefusalCause::of_code(error.code), 1, reason);
             }

@@ -12,7 +12,7 @@ use quorate_client::{Advice, WriteError};
 #[error("{facts}")]
 pub struct Error {
     facts: String,
-    advice: Vec<String>,
+    advice: Vec<Advice>,
 }
 
 impl Error {
@@ -29,7 +29,7 @@ impl Error {
     fn of_client(facts: impl fmt::Display, mut advice: Vec<Advice>) -> Self {
         advice
             .retain(|advice| !matches!(advice, Advice::ReadOneReplica | Advice::LowerConsistency));
-        advice.into_iter().fold(Self::new(facts), Self::help)
+        Self { facts: facts.to_string(), advice }
     }
 
     /// One error for all obstacles of a run. A resumed run has changed values already.
@@ -38,12 +38,15 @@ impl Error {
         let facts: Vec<&str> = obstacles.iter().map(|obstacle| obstacle.facts.as_str()).collect();
         let error =
             Self::new(format!("stopped before any {further}change: {}", facts.join("; and ")));
-        obstacles.iter().flat_map(Self::advice).fold(error, Self::help)
+        obstacles.iter().flat_map(Self::advice).cloned().fold(error, Self::advise)
     }
 
     /// Adds a remedy, unless the error has it already.
-    pub(super) fn help(mut self, advice: impl fmt::Display) -> Self {
-        let advice = advice.to_string();
+    pub(super) fn help(self, remedy: impl fmt::Display) -> Self {
+        self.advise(Advice::Other(remedy.to_string()))
+    }
+
+    fn advise(mut self, advice: Advice) -> Self {
         if !self.advice.contains(&advice) {
             self.advice.push(advice);
         }
@@ -57,15 +60,15 @@ impl Error {
 
     /// What the user can do about this error, with one remedy in each entry.
     #[must_use]
-    pub fn advice(&self) -> &[String] {
+    pub fn advice(&self) -> &[Advice] {
         &self.advice
     }
 
     /// The facts and the remedies on one line, for output that has a single string for both.
     #[must_use]
     pub fn with_advice(&self) -> String {
-        let mut clauses = vec![self.facts.as_str()];
-        clauses.extend(self.advice.iter().map(String::as_str));
+        let mut clauses = vec![self.facts.clone()];
+        clauses.extend(self.advice.iter().map(Advice::to_string));
         clauses.join("; ")
     }
 }

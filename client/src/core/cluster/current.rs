@@ -23,7 +23,7 @@ use super::{confirmations::ConfirmationSender, follow};
 use crate::{
     config::FOREVER,
     core::{ClientCore, HedgeOptions},
-    error::{Advice, Error, detail},
+    error::{Advice, Error, Explanation},
 };
 
 /// The longest time that one attempt gives a node to bring its map up to date.
@@ -41,7 +41,7 @@ pub(crate) struct UnconfirmedReason {
     /// Whether a majority of the nodes has answered, but has metadata changes that have not reached
     /// the client yet. Delivering those changes needs a Raft leader.
     is_pending: bool,
-    reason: String,
+    reason: Explanation,
 }
 
 /// Returns a map that has every change of metadata which was complete before this call.
@@ -66,7 +66,7 @@ pub(crate) async fn current_map_idly(
 }
 
 impl UnconfirmedReason {
-    fn new(reason: String) -> Self {
+    fn new(reason: Explanation) -> Self {
         Self { is_pending: false, reason }
     }
 
@@ -76,23 +76,23 @@ impl UnconfirmedReason {
         if !core.pool.up().is_empty()
             && let Some(absent) = core.absent_among(&members)
         {
-            self.reason = detail::join(&self.reason, &absent);
+            self.reason = self.reason.join(absent);
         }
         self
     }
 
     fn error(&self) -> Error {
         let out_of_date = |why: &str| format!("the cluster map may be out of date ({why})");
-        Error::refused(Code::Unavailable, detail::edit_facts(&self.reason, out_of_date))
+        Error::refused(Code::Unavailable, self.reason.clone().map_facts(out_of_date))
     }
 
     /// The error of a read that may miss shards of a newer map.
     pub(crate) fn read_error(&self) -> Error {
-        let (why, advice) = Advice::detach(&self.reason);
+        let why = &self.reason;
         let facts =
             format!("the cluster map may be out of date ({why}), so the read could miss points");
-        let advice = [Advice::ReadOneReplica].into_iter().chain(advice);
-        Error::refused(Code::Unavailable, Advice::attach(&facts, advice))
+        let advice = [Advice::ReadOneReplica].into_iter().chain(why.advice.iter().cloned());
+        Error::refused(Code::Unavailable, Explanation::new(facts).advise(advice))
     }
 }
 
@@ -162,7 +162,7 @@ async fn attempt(core: &ClientCore, timeout: Duration) -> Result<(), Unconfirmed
     if confirmed.await.is_some() {
         return Ok(());
     }
-    let nobody = || core.last_failure().unwrap_or_else(|| "no node is up".to_owned());
+    let nobody = || core.last_failure().unwrap_or_else(|| "no node is up".into());
     Err(worst.unwrap_or_else(|| UnconfirmedReason::new(nobody())))
 }
 
@@ -187,7 +187,7 @@ async fn sync(
             if continues && core.topology.reach(synced.index, deadline).await.is_some() {
                 return Ok(());
             }
-            (true, "its cluster map has not arrived in time".to_owned())
+            (true, "its cluster map has not arrived in time".into())
         }
         Err(RequestError::Failure(failure)) => {
             // The node could not confirm its map, but that map is newer than the client's, so fetch
@@ -197,16 +197,15 @@ async fn sync(
                 follow::fetch(core, connection, Instant::now() + MAX_ATTEMPT_TIME + ANSWER_GRACE)
                     .await;
             }
-            (failure.code == Code::DeadlineExceeded, failure.detail)
+            (failure.code == Code::DeadlineExceeded, Explanation::from_node(&failure.detail))
         }
-        Err(error) => (false, error.to_string()),
+        Err(error) => (false, error.to_string().into()),
     };
 
     core.doubt(connection.node());
-    Err(UnconfirmedReason {
-        is_pending,
-        reason: format!("node {}: {reason}", core.name_of(connection.node())),
-    })
+    let node = core.name_of(connection.node());
+    let reason = reason.map_facts(|facts| format!("node {node}: {facts}"));
+    Err(UnconfirmedReason { is_pending, reason })
 }
 
 /// Asks a node for the index of the current map, and for the updates only if the client lacks some.

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 use super::topology::MapError;
 use crate::{
     core::{ClientCore, HedgeOptions},
-    error::Error,
+    error::{Error, Explanation},
 };
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -291,8 +291,8 @@ pub(crate) async fn propose(
     };
     core.verify(&connection).await;
     take(core, &connection, &updates);
-    if let Outcome::Refused { code, detail } = proposed.outcome {
-        return Err(Error::Refused { code, detail });
+    if let Outcome::Refused { code, detail } = &proposed.outcome {
+        return Err(Error::refused(*code, Explanation::from_node(detail)));
     }
     let late =
         || Error::refused(Code::NoLeader, "no node has sent the changed cluster map in time");

@@ -10,12 +10,15 @@ use quorate_protocol::{
     map::{ClusterMap, NodeState, Shard},
 };
 
-use crate::{core::ClientCore, error::Advice};
+use crate::{
+    core::ClientCore,
+    error::{Advice, Explanation},
+};
 
 /// Returns the reason why writes at this level would fail now, if there is one.
-pub(crate) fn cannot_write(core: &ClientCore, level: Level) -> Option<String> {
+pub(crate) fn cannot_write(core: &ClientCore, level: Level) -> Option<Explanation> {
     if let Err(closed) = core.check_open() {
-        return Some(format!("{closed:#}"));
+        return Some(closed.into_reason().1);
     }
 
     let map = core.topology.map();
@@ -23,8 +26,8 @@ pub(crate) fn cannot_write(core: &ClientCore, level: Level) -> Option<String> {
     if able.is_empty() {
         let unreachable = "no node of the cluster is reachable";
         return Some(match core.lockout() {
-            Some(lockout) => format!("{unreachable}; {lockout}"),
-            None => core.with_expiry(unreachable.to_owned()),
+            Some(lockout) => lockout.map_facts(|lockout| format!("{unreachable}; {lockout}")),
+            None => core.with_expiry(unreachable.into()),
         });
     }
     able.retain(|node| !core.disk_refusals.has(*node));
@@ -39,7 +42,7 @@ pub(crate) fn cannot_write(core: &ClientCore, level: Level) -> Option<String> {
     });
     let others = others.collect::<Vec<_>>().join(", ");
     let facts = format!("writes at consistency {level} fail: {others}");
-    Some(Advice::attach(&facts, [Advice::CheckNodes]))
+    Some(Explanation::new(facts).advise([Advice::CheckNodes]))
 }
 
 /// Whether writes can succeed if only the nodes in `able` accept them. If those nodes are a

@@ -13,7 +13,7 @@ use quorate_protocol::{
 use quorate_transport::connection::{NotSent, RequestError};
 use tokio::time::Instant;
 
-use crate::{core::ClientCore, error::detail};
+use crate::{core::ClientCore, error::Explanation};
 
 /// Why a read stopped using an owner. If no other owner is left, this becomes the error of the
 /// query.
@@ -21,8 +21,7 @@ pub(crate) struct OwnerFailure {
     pub(crate) code: Code,
     /// The map index of the node that refused; 0 if no node answered.
     pub(crate) index: MetaIndex,
-    /// The reason as text.
-    pub(crate) reason: String,
+    pub(crate) reason: Explanation,
     pub(super) outlook: RetryOutlook,
     /// Whether the reason says no more than that the owner has no connection.
     is_only_down: bool,
@@ -99,7 +98,7 @@ impl OwnerRetries {
 }
 
 impl OwnerFailure {
-    const fn new(code: Code, reason: String, outlook: RetryOutlook) -> Self {
+    const fn new(code: Code, reason: Explanation, outlook: RetryOutlook) -> Self {
         Self { code, index: MetaIndex(0), reason, outlook, is_only_down: false }
     }
 
@@ -110,20 +109,21 @@ impl OwnerFailure {
 
     pub(crate) fn stalled(core: &ClientCore, node: NodeId) -> Self {
         let reason = format!("node {} has stalled", core.name_of(node));
-        Self::new(Code::Unavailable, reason, RetryOutlook::Stalled)
+        Self::new(Code::Unavailable, reason.into(), RetryOutlook::Stalled)
     }
 
     pub(crate) fn down(core: &ClientCore, node: NodeId) -> Self {
         let name = core.name_of(node);
         let refusal = core.refusal(&[node]);
-        let reason = match &refusal {
+        let is_only_down = refusal.is_none();
+        let reason = match refusal {
             // Report the refusal instead of "down", because the node may be up for other clients.
-            Some(why) => format!("node {name}: {why}"),
-            None => format!("node {name} is down"),
+            Some(why) => why.map_facts(|why| format!("node {name}: {why}")),
+            None => format!("node {name} is down").into(),
         };
         let outlook =
             if core.may_reconnect(node) { RetryOutlook::Lost } else { RetryOutlook::Hopeless };
-        Self { is_only_down: refusal.is_none(), ..Self::new(Code::Unavailable, reason, outlook) }
+        Self { is_only_down, ..Self::new(Code::Unavailable, reason, outlook) }
     }
 
     /// Adds the reason of an `earlier` failure to this one, so that an owner that is down does not
@@ -132,7 +132,7 @@ impl OwnerFailure {
         if self.code == Code::Unavailable
             && matches!(earlier.code, Code::Io | Code::NotReady | Code::StaleMeta)
         {
-            self.reason = detail::join(&earlier.reason, &self.reason);
+            self.reason = earlier.reason.clone().join(self.reason);
             self.is_only_down = false;
         }
         self
@@ -140,7 +140,7 @@ impl OwnerFailure {
 
     /// The reason for the error of a read that this failure has ended. It also names the other
     /// nodes that do not answer.
-    pub(super) fn explain(self, core: &ClientCore, owners: &[NodeId]) -> String {
+    pub(super) fn explain(self, core: &ClientCore, owners: &[NodeId]) -> Explanation {
         if self.code != Code::Unavailable {
             return self.reason;
         }
@@ -173,13 +173,13 @@ impl OwnerFailure {
             }) => RetryOutlook::Deferred(Duration::from_millis((*pause).into())),
             _ => RetryOutlook::Hopeless,
         };
-        let reason = error.describe(&core.name_of(node));
+        let reason = Explanation::from_node(&error.describe(&core.name_of(node)));
         Self { code: error.code(), index, reason, outlook, is_only_down: false }
     }
 
     /// The owner sent an answer that cannot be decoded.
     pub(crate) fn unreadable(core: &ClientCore, node: NodeId, what: impl fmt::Display) -> Self {
         let reason = format!("node {} sent {what}", core.name_of(node));
-        Self::new(Code::Internal, reason, RetryOutlook::Hopeless)
+        Self::new(Code::Internal, reason.into(), RetryOutlook::Hopeless)
     }
 }

@@ -133,7 +133,8 @@ impl SpoolRecordSender {
             // needed.
             if self.successes.load(Ordering::Relaxed) == successes {
                 if !self.has_warned.swap(true, Ordering::Relaxed) {
-                    let FailedRows { code, detail, .. } = why;
+                    let code = why.code;
+                    let detail = format!("{:#}", why.explanation());
                     let db = &self.target.database;
                     tracing::warn!(db, %code, detail, "points wait in a spool until the cluster takes them");
                 }
@@ -204,9 +205,9 @@ pub(super) async fn send(sender: Arc<SpoolRecordSender>, stored: StoredEntry) ->
         let (refused, again): (Vec<_>, Vec<_>) = failed
             .into_iter()
             .partition(|failed| is_permanent_refusal(failed.code, &sender.target));
-        for FailedRows { rows, code, detail, .. } in &refused {
-            let reason: Arc<str> = format!("{code}: {detail}").into();
-            reasons.extend(rows.iter().map(|row| (*row, Arc::clone(&reason))));
+        for failed in &refused {
+            let reason: Arc<str> = format!("{}: {:#}", failed.code, failed.explanation()).into();
+            reasons.extend(failed.rows.iter().map(|row| (*row, Arc::clone(&reason))));
         }
 
         let Some(why) = again.first() else {

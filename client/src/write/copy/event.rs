@@ -6,6 +6,7 @@ use quorate_protocol::{
     id::{MetaIndex, NodeId, Sequence},
 };
 
+use crate::error::Explanation;
 use crate::history::Step;
 
 /// A report on one owner's copy or hint. `owner` is an index into the part's list of owners.
@@ -22,7 +23,7 @@ pub(crate) enum ReplicaWriteEvent {
         owner: usize,
         sent: bool,
         code: Code,
-        detail: String,
+        detail: Explanation,
     },
     /// No node will ever accept the copy.
     Refused {
@@ -30,7 +31,7 @@ pub(crate) enum ReplicaWriteEvent {
         code: Code,
         /// The index of the refusing node's map.
         index: MetaIndex,
-        detail: String,
+        detail: Explanation,
     },
     Hinted {
         owner: usize,
@@ -92,11 +93,13 @@ impl ReplicaWriteEvent {
             Self::Stored { sequence, buffered, .. } => {
                 Step::Stored { sequence: *sequence, buffered: *buffered }
             }
-            Self::Failed { sent, code, detail, .. } => {
-                Step::Failed { code: *code, may_be_stored: *sent, detail: Step::detail(detail) }
-            }
+            Self::Failed { sent, code, detail, .. } => Step::Failed {
+                code: *code,
+                may_be_stored: *sent,
+                detail: Step::detail(&detail.facts),
+            },
             Self::Refused { code, detail, .. } => {
-                Step::Refused { code: *code, detail: Step::detail(detail) }
+                Step::Refused { code: *code, detail: Step::detail(&detail.facts) }
             }
             Self::Hinted { holder, sequence, .. } => {
                 Step::Hinted { holder: *holder, sequence: *sequence }

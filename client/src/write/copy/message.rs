@@ -22,7 +22,7 @@ use super::{FullNode, HintPlacement, PiggybackedHint};
 use crate::{
     connection::{NotSent, RequestError},
     core::ClientCore,
-    error::Advice,
+    error::{Advice, Explanation},
     history::Step,
     pool::PeerHandle,
     write::part::{OutgoingPart, WriteRequirements},
@@ -34,13 +34,13 @@ const MARKS_METRIC: &str = "quorate_client_marks_total";
 const HINTS_METRIC: &str = "quorate_client_hints_total";
 
 /// The detail of a refusal by `place`, which is a node or a shard.
-pub(crate) fn refusal_detail(place: &str, code: Option<Code>) -> String {
+pub(crate) fn refusal_detail(place: &str, code: Option<Code>) -> Explanation {
     let advice = match code {
         Some(Code::SeriesLimit) => Some(Advice::ReduceSeries),
         Some(Code::ClockSkew) => Some(Advice::SetClock),
         _ => None,
     };
-    Advice::attach(place, advice)
+    Explanation::new(place).advise(advice)
 }
 
 /// Asks `holders` in turn to store a repair mark for `owner`, and returns the first node that does.
@@ -83,7 +83,7 @@ pub(super) struct WriteMessageRefusal {
     pub(super) sent: bool,
     /// The index of the node's map, or 0 if the refusal did not depend on the map.
     pub(super) index: MetaIndex,
-    pub(super) detail: String,
+    pub(super) detail: Explanation,
 }
 
 impl WriteMessageRefusal {
@@ -91,11 +91,11 @@ impl WriteMessageRefusal {
         let detail = format!("node {node} answered without saying whether it has stored the write");
         let code = Code::Internal;
         let index = MetaIndex(0);
-        Self { code, retry_after: Duration::ZERO, sent: true, index, detail }
+        Self { code, retry_after: Duration::ZERO, sent: true, index, detail: detail.into() }
     }
 
     fn from_request(node: &str, error: RequestError) -> Self {
-        let detail = error.describe(node);
+        let detail = Explanation::from_node(&error.describe(node));
         let (code, retry_after_ms) = match &error {
             RequestError::Failure(failure) => (failure.code, failure.retry_after_ms),
             // Any loss of the connection means that the node is down. A disk error would arrive as
@@ -124,7 +124,7 @@ pub(super) async fn write(
 ) -> Result<Written, WriteMessageRefusal> {
     let peer = core.pool.peer(node);
     let Some(connection) = peer.as_ref().and_then(PeerHandle::connection) else {
-        let detail = format!("node {} is down", core.name_of(node));
+        let detail = format!("node {} is down", core.name_of(node)).into();
         let code = Code::Unavailable;
         for piggybacked in piggybacked.iter() {
             hint_refused(part, piggybacked.target, node, code);

@@ -151,7 +151,7 @@ fn a_row_waits_for_a_refused_one_of_its_series_and_time() {
 fn a_conflict_blames_the_sender_first_and_names_a_conversion_only_where_it_fits() {
     let mut database = database(0);
     let batch = batch(&[("a", "f", Value::from("unavailable"), 5)]);
-    let text = &run(&database, &batch, 1).refused[0].detail;
+    let text = format!("{:#}", run(&database, &batch, 1).refused[0].explanation());
     assert!(text.contains("; help: correct the sender") && !text.contains("quorate"), "{text}");
 
     database.name = "-db".to_owned();
@@ -173,7 +173,7 @@ fn a_conflict_blames_the_sender_first_and_names_a_conversion_only_where_it_fits(
     assert!(text.contains("'quorate drop-field --rp default -- -db m FIELD'"), "{text}");
 
     database.policies.push(Arc::clone(&database.policies[0]));
-    let text = &run(&database, &batch, 1).refused[0].detail;
+    let text = format!("{:#}", run(&database, &batch, 1).refused[0].explanation());
     assert!(text.contains("upgrade") && !text.contains("quorate"), "{text}");
 }
 

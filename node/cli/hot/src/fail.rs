@@ -8,18 +8,18 @@ mod help;
 use std::{fmt, io};
 
 use quorate_backup::Error as BackupError;
-use quorate_client::{Advice, Error};
+use quorate_client::{Advice, Error, certs::advised::Advised, error::Explanation};
 use quorate_loader::{Error as LoaderError, LoadError};
 
-pub use self::help::{in_one_line, with_help_lines, without_help};
+pub use self::help::Diagnostic;
 
 /// The reason why a command did not do everything that it was asked to do.
 #[derive(Debug)]
 pub enum Fail {
     /// The command line makes no sense: exit code 2.
-    Usage(String),
+    Usage(Diagnostic),
     /// Something was rejected or failed: exit code 1.
-    Failed(String),
+    Failed(Diagnostic),
     /// Like [`Fail::Failed`], but the command has printed its own explanation already.
     Told,
     /// Nobody reads standard output any more: exit code 0.
@@ -27,21 +27,27 @@ pub enum Fail {
 }
 
 impl Fail {
-    /// A failure with these facts. An error of the client also brings its advice.
+    /// A failure with these facts. Convert an error of the client with `?` instead, which words its
+    /// advice for the command.
     pub fn failed(facts: impl fmt::Display) -> Self {
-        Self::Failed(with_help_lines(&format!("{facts:#}")))
+        Self::Failed(format!("{facts:#}").into())
     }
 
     /// A mistake on the command line.
     pub fn usage(facts: impl fmt::Display) -> Self {
-        Self::Usage(with_help_lines(&format!("{facts:#}")))
+        Self::Usage(format!("{facts:#}").into())
+    }
+
+    /// The failure for an error of certificates, with its remedy.
+    pub fn advised(error: impl Advised) -> Self {
+        Self::Failed(Explanation::of(&error).into())
     }
 
     /// Adds a remedy on a line of its own, unless the failure has that line already.
     #[must_use]
     pub fn help(mut self, remedy: impl fmt::Display) -> Self {
         if let Self::Failed(text) | Self::Usage(text) = &mut self {
-            help::add_line(text, &remedy.to_string());
+            text.add(remedy.to_string());
         }
         self
     }
@@ -72,21 +78,20 @@ impl Fail {
     #[must_use]
     pub fn map_facts(mut self, edit: impl FnOnce(&str) -> String) -> Self {
         if let Self::Failed(text) | Self::Usage(text) = &mut self {
-            let (facts, lines) = help::split(text);
-            *text = edit(facts) + lines;
+            text.facts = edit(&text.facts);
         }
         self
     }
 
     /// The facts of an error, on one line and without any advice.
     pub fn facts_of(error: &impl fmt::Display) -> Self {
-        Self::Failed(error.to_string().replace(['\n', '\r'], " "))
+        Self::failed(error.to_string().replace(['\n', '\r'], " "))
     }
 
     /// The failure for a path with InfluxDB's own files or Parquet, if it has those.
     pub fn foreign(path: &std::path::Path) -> Option<Self> {
         let advice = quorate_loader::foreign::recognise(path)?;
-        Some(Self::Failed(format!("{}: {advice}", path.display())))
+        Some(Self::failed(format!("{}: {advice}", path.display())))
     }
 
     /// Standard output could not be written.
@@ -94,7 +99,7 @@ impl Fail {
         if error.kind() == io::ErrorKind::BrokenPipe {
             Self::Closed
         } else {
-            Self::Failed(format!("cannot write to standard output: {error}"))
+            Self::failed(format!("cannot write to standard output: {error}"))
         }
     }
 }
@@ -128,7 +133,7 @@ impl From<LoaderError> for Fail {
     fn from(error: LoaderError) -> Self {
         let own = error.advice();
         let fail = match error {
-            LoaderError::Options(text) => Self::Usage(text),
+            LoaderError::Options(text) => Self::usage(text),
             LoaderError::Output(error) => return Self::output(error),
             LoaderError::Client(error) => (*error).into(),
             LoaderError::Create(ref cause) => Self::facts_of(&error).advise(cause.advice()),
@@ -173,18 +178,13 @@ mod tests {
 
     fn text(fail: impl Into<Fail>) -> String {
         let (Fail::Failed(text) | Fail::Usage(text)) = fail.into() else { panic!("no text") };
-        text
+        text.to_string()
     }
 
     fn unreadable_shard() -> Error {
         let translate = Advice::TranslateAddress("n2:7100".to_owned());
-        Error::ReadLevel {
-            shard: ShardId(1),
-            answered: 1,
-            required: 2,
-            code: Code::Unavailable,
-            reason: Advice::attach("quorum needs 2 (no answer from n2)", [translate]),
-        }
+        let why = Explanation::new("quorum needs 2 (no answer from n2)").advise([translate]);
+        Error::read_level(ShardId(1), 1, 2, Code::Unavailable, why)
     }
 
     #[test]
@@ -196,13 +196,12 @@ mod tests {
             "  help: behind a NAT, use QUORATE_TRANSLATE=n2:7100=HOST:PORT or --translate",
         ];
         assert_eq!(text(unreadable_shard()), expected.join("\n"));
-        assert_eq!(text(Fail::failed(unreadable_shard())), expected.join("\n"));
     }
 
     #[test]
     fn a_command_that_cannot_choose_a_level_is_not_told_to() {
         let detail = "the cluster map may be out of date".to_owned();
-        let deletion = text(Error::Refused { code: Code::Unavailable, detail });
+        let deletion = text(Error::refused(Code::Unavailable, detail));
         let backup = text(BackupError::Cluster(unreadable_shard()));
 
         for text in [&deletion, &backup] {
@@ -216,7 +215,5 @@ mod tests {
         let fail = Fail::usage("a").help("x").help("y").help("x");
         let text = text(fail.map_facts(|facts| format!("{facts}, and b")));
         assert_eq!(text, "a, and b\n  help: x\n  help: y");
-        assert_eq!(in_one_line(&text), "a, and b; x; y");
-        assert_eq!(without_help(&text), "a, and b");
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct BenchPeerArgs {
 
 pub(super) async fn run(args: &BenchPeerArgs, env: &Env) -> Result<(), Fail> {
     let stop = stop_signal(true)?;
-    let credentials = Credentials::load(&args.certs, unix_time(env)).map_err(Fail::failed)?;
+    let credentials = Credentials::load(&args.certs, unix_time(env)).map_err(Fail::advised)?;
     let addr = SocketAddr::from(([127, 0, 0, 1], 0));
     let bound = endpoint::bind(env, addr, &credentials, &TransportConfig::default());
     let (endpoint, _) = bound.map_err(|error| crate::node::advised(&error, error.advice()))?;

@@ -48,8 +48,8 @@ impl BenchPeerConnection {
     /// Makes certificates in `dir`, starts the other process and connects to it.
     pub(super) async fn open(dir: &Path, env: &Env) -> Result<Self, Fail> {
         let now = unix_time(env);
-        let (server, client) = make_certificates(dir, now).map_err(Fail::failed)?;
-        let credentials = Credentials::load(&client, now).map_err(Fail::failed)?;
+        let (server, client) = make_certificates(dir, now).map_err(Fail::advised)?;
+        let credentials = Credentials::load(&client, now).map_err(Fail::advised)?;
         let config = TransportConfig::default();
         let program = std::env::current_exe().map_err(|e| failed("find this program")(&e))?;
         let mut child = Command::new(program)

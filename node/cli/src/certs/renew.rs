@@ -43,19 +43,20 @@ pub(crate) struct RenewCertArgs {
 pub(super) fn run(args: &RenewCertArgs, now: UnixTime) -> Result<(), Fail> {
     let open = |days| {
         Authority::open(&args.dir, Config { leaf_validity_days: days, ..Config::default() })
-            .map_err(Fail::failed)
+            .map_err(Fail::advised)
     };
     let usual = Config::default().leaf_validity_days;
     let ca = open(usual)?;
     let names = if args.all {
-        Authority::names(&args.dir).map_err(Fail::failed)?
+        Authority::names(&args.dir).map_err(Fail::advised)?
     } else {
         args.name.clone()
     };
     let mut out = Output::new();
     for name in names {
-        let days = args.days.unwrap_or(ca.days(&args.dir, &name).map_err(Fail::failed)?.max(usual));
-        let dir = open(days)?.renew(&args.dir, &name, now).map_err(Fail::failed)?;
+        let days =
+            args.days.unwrap_or(ca.days(&args.dir, &name).map_err(Fail::advised)?.max(usual));
+        let dir = open(days)?.renew(&args.dir, &name, now).map_err(Fail::advised)?;
         if args.json {
             out.json(&json!({"renewed": name, "dir": dir.to_string_lossy()}))?;
         } else {

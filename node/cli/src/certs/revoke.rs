@@ -72,13 +72,13 @@ pub(super) fn run(args: &RevokeCertArgs, env: &Env) -> Result<(), Fail> {
 }
 
 fn in_list(args: &RevokeCertArgs, dir: &Path, now: UnixTime) -> Result<(), Fail> {
-    let ca = Authority::open(dir, Config::default()).map_err(Fail::failed)?;
+    let ca = Authority::open(dir, Config::default()).map_err(Fail::advised)?;
     let mut serials = args.serial.clone();
     for name in &args.name {
-        serials.push(ca.serial(dir, name).map_err(Fail::failed)?);
+        serials.push(ca.serial(dir, name).map_err(Fail::advised)?);
     }
-    let earlier = Authority::revoked(dir).map_err(Fail::failed)?;
-    let listed = ca.revoke(dir, &serials, now).map_err(Fail::failed)?;
+    let earlier = Authority::revoked(dir).map_err(Fail::advised)?;
+    let listed = ca.revoke(dir, &serials, now).map_err(Fail::advised)?;
     let list = dir.join(quorate_certs::revocation::CRL);
     let next = format!("copy {} to all nodes and clients", list.display());
     report(args, &serials, &earlier, listed, &next)
@@ -113,7 +113,7 @@ async fn in_cluster(args: &RevokeCertArgs, client: &Client, env: &Env) -> Result
         return Err(Fail::failed(format!("{} lacks the role admin", own.identity())));
     }
     if let Some(serial) = wanted.keys().find(|serial| own.is_authority(serial)) {
-        return Err(Fail::failed(IsAuthority(serial.clone())));
+        return Err(Fail::advised(IsAuthority(serial.clone())));
     }
     if wanted.keys().any(|serial| serial.is_among(own.chain())) {
         return Err(Fail::failed(format!(

@@ -37,13 +37,13 @@ pub(crate) struct CaRolloverArgs {
 
 pub(super) fn run(args: &CaRolloverArgs, now: UnixTime) -> Result<(), Fail> {
     let config = Config { ca_validity_days: args.days, ..Config::default() };
-    let ca = Authority::open(&args.dir, config.clone()).map_err(Fail::failed)?;
+    let ca = Authority::open(&args.dir, config.clone()).map_err(Fail::advised)?;
     let ca = if args.finish {
         ca.finish_rollover(&args.dir, config)
     } else {
         ca.roll_over(&args.dir, now)
     };
-    let cas = ca.map_err(Fail::failed)?.roots().len();
+    let cas = ca.map_err(Fail::advised)?.roots().len();
     let mut out = Output::new();
     if args.json {
         out.json(&json!({"cas": cas, "finished": args.finish}))?;

@@ -14,7 +14,7 @@ use std::{
 
 use clap::Args;
 use indicatif::ProgressBar;
-use quorate_client::{Advice, Client, Env, read::Condition};
+use quorate_client::{Client, Env, read::Condition};
 use quorate_loader::mend::{Change, Choices, Error, Followers, Job, Mend, Outcome, Preview, Roots};
 use quorate_memory::MutexExt;
 use rustix::fs::{Access, access};
@@ -382,9 +382,7 @@ fn in_words(mend: &Mend<'_>, preview: &Preview, followers: &Followers, what: &st
 
 /// The failure of a rewrite, a deletion with `--where` or a backfill, with its advice.
 pub(crate) fn explain_mend(error: &Error) -> Fail {
-    // The client's advice arrives as text. In this form the command recognises and rewords it.
-    let advice = error.advice().iter().cloned().map(Advice::Other);
-    Fail::failed(Advice::attach(&error.to_string(), advice))
+    Fail::failed(error).advise(error.advice().to_vec())
 }
 
 fn as_json(mend: &Mend<'_>, preview: &Preview, followers: &Followers) -> Value {

@@ -32,9 +32,9 @@ pub(super) fn ensure(pki: &Path, nodes: usize, now: UnixTime) -> Result<(), Fail
     extend();
     issue_missing(pki, nodes, now).map(|()| extend()).map_err(|error| {
         let pki = pki.display();
-        Fail::failed(format!("cannot create certificates: {error}")).help(format!(
-            "if you delete {pki}, the next start creates new ones and keeps the data"
-        ))
+        Fail::advised(error).map_facts(|why| format!("cannot create certificates: {why}")).help(
+            format!("if you delete {pki}, the next start creates new ones and keeps the data"),
+        )
     })
 }
 
@@ -110,6 +110,7 @@ mod tests {
         fs::remove_file(root.path().join(CA_KEY)).unwrap();
         ensure_on(root.path(), 1);
         let Err(Fail::Failed(why)) = ensure(root.path(), 3, day(1)) else { panic!("it signed") };
+        let why = why.to_string();
         assert!(why.contains("ca.key") && why.contains("keeps the data"), "{why}");
     }
 }

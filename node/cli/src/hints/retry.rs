@@ -74,7 +74,7 @@ async fn retry(client: &Client, args: &RetryArgs) -> Result<(), Fail> {
 
     match failed {
         Some(error) if error.code() == Code::QueueFull => {
-            return Err(Fail::failed(error).help(format!(
+            return Err(Fail::from(error).help(format!(
                 "only the hints that fit were requeued, so repeat this command when {} has \
                  received them",
                 args.target

@@ -96,7 +96,7 @@ impl HostDirectory {
         let holders = [(record.name, self.certs()), (ADMIN.to_owned(), self.dir.join(ADMIN))];
         let has_changed = Authority::open(&pki, ten_year_config())
             .and_then(|ca| ca.extend(&pki, &holders))
-            .map_err(Fail::failed)?;
+            .map_err(Fail::advised)?;
         // A power cut soon after the `init` of an earlier release has left the copy empty.
         if self.is_system()
             && fs::metadata(PUBLIC_CA).is_ok_and(|copy| has_changed || copy.len() == 0)

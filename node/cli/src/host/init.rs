@@ -156,11 +156,11 @@ pub(super) fn certify(
     } else {
         Authority::create(&pki, cluster, ten_year_config(), now, Existing::Replace)
     };
-    let ca = ca.map_err(Fail::failed)?;
+    let ca = ca.map_err(Fail::advised)?;
     let issue = |name, holder, dir: &Path| ca.invite(&pki, name, holder, now)?.install(dir);
     issue(ADMIN, (Bearer::Client(Role::Admin.into()), &[]), &host.dir.join(ADMIN))
-        .map_err(Fail::failed)?;
-    issue(name, (Bearer::Node, sans), &host.certs()).map_err(Fail::failed)?;
+        .map_err(Fail::advised)?;
+    issue(name, (Bearer::Node, sans), &host.certs()).map_err(Fail::advised)?;
     host.try_to_extend();
     Ok(())
 }
@@ -173,7 +173,7 @@ pub(super) async fn record_certificates(
 ) -> Result<(), Fail> {
     // A pod has no admin of its own.
     for dir in [host.certs(), host.dir.join(ADMIN)].iter().filter(|dir| dir.exists()) {
-        record_certificate(client, &Credentials::load(dir, now).map_err(Fail::failed)?).await?;
+        record_certificate(client, &Credentials::load(dir, now).map_err(Fail::advised)?).await?;
     }
     Ok(())
 }

@@ -74,7 +74,7 @@ pub(crate) async fn run(args: InviteArgs, env: Env) -> Result<(), Fail> {
             ));
     }
 
-    let ca = Authority::open(&pki, ten_year_config()).map_err(Fail::failed)?;
+    let ca = Authority::open(&pki, ten_year_config()).map_err(Fail::advised)?;
     let name = &args.name;
     let now = env.unix_time();
     let invite = async |client: &Client| {
@@ -96,7 +96,7 @@ pub(crate) async fn run(args: InviteArgs, env: Env) -> Result<(), Fail> {
         let seeds: Vec<_> = map.active_nodes().map(|node| node.addr.clone()).collect();
         loopback::check(&seeds, args.advertise.as_ref())?;
 
-        let mut invitation = ca.invite(&pki, name, (bearer, &sans), now).map_err(Fail::failed)?;
+        let mut invitation = ca.invite(&pki, name, (bearer, &sans), now).map_err(Fail::advised)?;
         if args.client && seeds.len() == 1 {
             let only = &seeds[0];
             tell_with_help(
@@ -110,7 +110,7 @@ pub(crate) async fn run(args: InviteArgs, env: Env) -> Result<(), Fail> {
         invitation.seeds = seeds;
         invitation.advertise = advertise;
 
-        let credentials = invitation.credentials(now).map_err(Fail::failed)?;
+        let credentials = invitation.credentials(now).map_err(Fail::advised)?;
         own.still_accepts(credentials.chain()).map_err(|_| {
             Fail::failed(format!("the cluster does not trust the CA in {}", pki.display()))
                 .help("name the cluster's own CA with --ca")

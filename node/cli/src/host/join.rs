@@ -85,7 +85,7 @@ impl InvitedNode {
             file.map(|file| if file == Path::new("-") { Path::new("/dev/stdin") } else { file });
         let invitation =
             file.map_or_else(Invitation::from_env, |file| Invitation::read(file).map(Some));
-        let invitation = invitation.map_err(Fail::failed)?;
+        let invitation = invitation.map_err(Fail::advised)?;
         let invitation = invitation
             .ok_or_else(|| Fail::usage("name the file that 'quorate invite' has made"))?;
         Self::of(invitation, env)
@@ -94,7 +94,7 @@ impl InvitedNode {
     pub(super) fn of(invitation: Invitation, env: &Env) -> Result<Self, Fail> {
         let name = invitation
             .credentials(env.unix_time())
-            .map_err(Fail::failed)?
+            .map_err(Fail::advised)?
             .identity()
             .name()
             .to_owned();
@@ -127,14 +127,14 @@ impl InvitedNode {
     }
 
     pub(super) fn credentials(&self, env: &Env) -> Result<Credentials, Fail> {
-        self.invitation.credentials(env.unix_time()).map_err(Fail::failed)
+        self.invitation.credentials(env.unix_time()).map_err(Fail::advised)
     }
 
     /// Gives the host the certificate of this invitation.
     pub(super) fn install(&self, host: &HostDirectory) -> Result<(), Fail> {
         self.invitation.install(&host.certs()).map_err(|error| match error {
-            IssueError::OtherAuthority(_) => Fail::failed(error).help(host.reset_advice()),
-            other => Fail::failed(other),
+            IssueError::OtherAuthority(_) => Fail::advised(error).help(host.reset_advice()),
+            other => Fail::advised(other),
         })
     }
 

@@ -61,7 +61,7 @@ pub(super) async fn before_joining(
     advertised: &str,
     env: &Env,
 ) -> Result<(), Fail> {
-    let credentials = invitation.credentials(env.unix_time()).map_err(Fail::failed)?;
+    let credentials = invitation.credentials(env.unix_time()).map_err(Fail::advised)?;
     let name = credentials.identity().name().to_owned();
     let stand_in = match StandIn::start(env, listen, credentials) {
         Ok(stand_in) => Some(stand_in),

@@ -10,7 +10,7 @@ use quorate_memory::MutexExt;
 use quorate_node::tools::{Health, Obstacle, View};
 use serde_json::{Value, json};
 
-use crate::fail::in_one_line;
+use crate::fail::Diagnostic;
 
 /// The node or gateway whose health is reported.
 pub(crate) enum HealthSubject {
@@ -85,8 +85,8 @@ fn of_client(client: &Client, level: Level) -> Value {
     let (status, reasons, warnings) = if up.is_empty() {
         let detail = "no node of the cluster answers; senders are told to retry later";
         ("unavailable", trouble("no_node", detail.to_owned()), json!([]))
-    } else if let Some(why) = client.cannot_write(level) {
-        ("unavailable", trouble("cannot_write", in_one_line(&why)), json!([]))
+    } else if let Some(why) = client.write_obstacle(level) {
+        ("unavailable", trouble("cannot_write", Diagnostic::from(why).in_one_line()), json!([]))
     } else if down.is_empty() {
         ("ok", json!([]), json!([]))
     } else {

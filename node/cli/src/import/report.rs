@@ -255,7 +255,7 @@ pub(super) fn failure(error: Error, json: bool, next: Option<&str>) -> Fail {
         _ => None,
     };
     match error {
-        Error::Options(text) => Fail::Usage(text),
+        Error::Options(text) => Fail::usage(text),
         Error::Client(error) => (*error).into(),
         Error::Write(ref cause) => {
             with_own_advice(&error).advise(cause.advice()).help_all(next.map(str::to_owned))

@@ -162,6 +162,7 @@ mod tests {
         assert!(check(&data, root.path()).is_ok());
         set(0o644);
         let Err(Fail::Failed(why)) = check(&data, root.path()) else { panic!("it was taken") };
+        let why = why.to_string();
         assert!(why.contains("chmod o="), "{why}");
         fs::create_dir(&data).unwrap();
         fs::write(data.join("identity.json"), "{}").unwrap();

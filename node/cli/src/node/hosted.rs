@@ -181,6 +181,7 @@ mod tests {
             ..HostedGatewayConfig::default()
         };
         let Err(Fail::Failed(why)) = hosted.try_port() else { panic!("it was taken") };
+        let why = why.to_string();
         assert!(why.contains("choose another address"), "{why}");
 
         // A child process of another test can hold the listener for a moment after it is dropped,
@@ -199,6 +200,7 @@ mod tests {
             ..HostedGatewayConfig::default()
         };
         let Err(Fail::Usage(why)) = hosted.check() else { panic!("it was taken") };
+        let why = why.to_string();
         for way in ["gateway_settings.tls_cert", "gateway_settings.plain"] {
             assert!(why.contains(way), "{why}");
         }

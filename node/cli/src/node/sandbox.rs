@@ -61,8 +61,8 @@ pub(super) fn advice(settings: &NodeFileSettings, certs: Option<&Path>) -> Optio
 /// Adds the advice to the error with which a node ends.
 pub(super) fn explain(fail: Fail, advice: Option<String>) -> Fail {
     match (fail, advice) {
-        (Fail::Failed(why), Some(advice)) => Fail::Failed(format!("{why}\n{advice}")),
-        (Fail::Usage(why), Some(advice)) => Fail::Usage(format!("{why}\n{advice}")),
+        (Fail::Failed(why), Some(advice)) => Fail::failed(format!("{why}\n{advice}")),
+        (Fail::Usage(why), Some(advice)) => Fail::usage(format!("{why}\n{advice}")),
         (fail, _) => fail,
     }
 }

@@ -132,6 +132,7 @@ mod tests {
             let Err(Fail::Usage(why)) = settings("", &named(&[(name, value)])) else {
                 panic!("{name}")
             };
+            let why = why.to_string();
             assert!(why.starts_with(&format!("QUORATE__{name}: ")), "{why}");
         }
     }

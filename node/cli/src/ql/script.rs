@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(shown.collect::<Vec<_>>(), expected);
         assert!(read("SHOW USERS\nDELETE FROM m\nWHERE host = 'a'", &Bound::default()).is_err());
         assert!(
-            matches!(read("INSERT m", &Bound::default()), Err(Fail::Usage(text)) if text.contains("line protocol"))
+            matches!(read("INSERT m", &Bound::default()), Err(Fail::Usage(text)) if text.to_string().contains("line protocol"))
         );
     }
 }

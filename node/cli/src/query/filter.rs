@@ -148,7 +148,7 @@ pub(crate) fn parse_limit(text: &str) -> Result<usize, String> {
 /// Adds to the error of a read that the output so far is incomplete.
 pub(crate) fn incomplete(what: &str, fail: Fail) -> Fail {
     match fail {
-        Fail::Failed(text) => Fail::Failed(format!("not all {what} could be read: {text}")),
+        Fail::Failed(_) => fail.map_facts(|why| format!("not all {what} could be read: {why}")),
         other => other,
     }
 }

@@ -90,10 +90,12 @@ mod tests {
     #[test]
     fn a_statement_in_place_of_the_measurement_gets_the_command_that_runs_it() {
         let Err(Fail::Failed(text)) = plan_query("select * from cpu") else { panic!("no failure") };
+        let text = text.to_string();
         assert!(text.ends_with("use 'quorate ql DB STATEMENT'"), "{text}");
 
         for name in ["cpu", "select", "selected hosts"] {
             let Err(Fail::Failed(text)) = plan_query(name) else { panic!("no failure") };
+            let text = text.to_string();
             assert!(!text.contains("quorate ql"), "{text}");
         }
     }

@@ -13,11 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Snapshot, StatusArgs, show};
 use crate::{
-    fail::{Fail, in_one_line},
-    output::Output,
-    progress::WaitReminder,
-    table::first_few,
-    time::format_duration,
+    fail::Fail, output::Output, progress::WaitReminder, table::first_few, time::format_duration,
 };
 
 /// Time between two snapshots.
@@ -97,9 +93,9 @@ async fn poll_until_reached(
     let client = loop {
         match args.connect.open(env).await {
             Ok(client) => break client,
-            Err(Fail::Failed(text)) => *missing = in_one_line(&text),
+            Err(Fail::Failed(text)) => *missing = text.in_one_line(),
             Err(Fail::Usage(text)) if Instant::now() < dev_deadline => {
-                *missing = in_one_line(&text)
+                *missing = text.in_one_line()
             }
             Err(other) => return Err(other),
         }

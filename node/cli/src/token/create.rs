@@ -221,7 +221,7 @@ mod tests {
         let databases = databases.iter().map(|name| (*name).to_owned()).collect();
         match rights(databases, all, role) {
             Ok(rights) => Ok(sentence(&rights)),
-            Err(Fail::Usage(why)) => Err(why),
+            Err(Fail::Usage(why)) => Err(why.to_string()),
             Err(other) => panic!("{other:?}"),
         }
     }

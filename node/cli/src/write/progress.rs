@@ -18,7 +18,7 @@ use quorate_loader::{Event, LoadOptions, RejectedLine};
 use quorate_memory::MutexExt;
 
 use crate::{
-    fail::with_help_lines,
+    fail::Diagnostic,
     progress::{animate, short},
     table::count,
     tell,
@@ -97,7 +97,7 @@ impl LoadConsole {
             Event::Retrying { error, limit } => {
                 let limit = format_duration(u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX));
                 let facts = format!("{error}; trying again for up to {limit}");
-                self.print_line(&with_help_lines(&Advice::attach(&facts, error.advice())));
+                self.print_line(&Diagnostic::advised(facts, &error.advice()).to_string());
             }
             Event::Trace { batch, failed, history } => {
                 let what = if failed { "failed" } else { "was slow" };
@@ -115,13 +115,12 @@ impl LoadConsole {
             );
         }
 
-        let text = line.to_string();
-        let (facts, mut remedies) = Advice::detach(&text);
+        let mut remedies = line.advice.to_vec();
         let mut shown = self.shown_remedies.locked();
         remedies.retain(|remedy| shown.len() < MAX_REMEDIES && !shown.contains(remedy));
         if earlier < MAX_SHOWN || !remedies.is_empty() {
             shown.extend_from_slice(&remedies);
-            self.print_line(&with_help_lines(&Advice::attach(facts, remedies)));
+            self.print_line(&Diagnostic::advised(line.facts(), &remedies).to_string());
         }
     }
 }

@@ -264,7 +264,7 @@ impl ContinuousRunSource {
                     Code::TypeConflict => self.explain_conflict(measurement).await,
                     _ => None,
                 };
-                let detail = conflict.as_ref().unwrap_or(&failed.detail);
+                let detail = conflict.unwrap_or_else(|| format!("{:#}", failed.explanation()));
                 self.pass
                     .fail_result(measurement.name(), &format_args!("{}: {detail}", failed.code));
             }

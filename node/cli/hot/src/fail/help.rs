@@ -1,12 +1,63 @@
-//! Words the advice of the client library as flags and commands, and lays it out on `help:` lines.
+//! The text of a failure, with the advice of the client library worded as flags and commands.
 //!
-//! Invariant: the lines of help end a text, in the order in which they were added.
+//! Invariant: the facts and the remedies stay apart until they are printed. The remedies then
+//! follow the facts, in the order in which they were added.
 
-use quorate_client::{Advice, transport::translation::VARIABLE};
+use std::fmt;
+
+use quorate_client::{Advice, error::Explanation, transport::translation::VARIABLE};
 use quorate_protocol::shell;
 
-/// The beginning of each line of help.
-const HELP_PREFIX: &str = "\n  help: ";
+/// Facts and their remedies. `{}` prints each remedy on a `help:` line.
+#[derive(Clone, Debug, Default)]
+pub struct Diagnostic {
+    pub(super) facts: String,
+    help: Vec<String>,
+}
+
+impl Diagnostic {
+    /// The message of an error, and its advice.
+    pub fn advised(facts: impl fmt::Display, advice: &[Advice]) -> Self {
+        let mut diagnostic = Self::from(facts.to_string());
+        for advice in advice {
+            diagnostic.add(word(advice));
+        }
+        diagnostic
+    }
+
+    /// Adds a remedy, unless it is there already.
+    pub(super) fn add(&mut self, remedy: String) {
+        if !self.help.contains(&remedy) {
+            self.help.push(remedy);
+        }
+    }
+
+    /// The facts and the remedies on the same line, for JSON or a log.
+    pub fn in_one_line(&self) -> String {
+        let mut clauses = vec![self.facts.as_str()];
+        clauses.extend(self.help.iter().map(String::as_str));
+        clauses.join("; ")
+    }
+}
+
+impl From<String> for Diagnostic {
+    fn from(facts: String) -> Self {
+        Self { facts, help: Vec::new() }
+    }
+}
+
+impl From<Explanation> for Diagnostic {
+    fn from(why: Explanation) -> Self {
+        Self::advised(why.facts, &why.advice)
+    }
+}
+
+impl fmt::Display for Diagnostic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.facts)?;
+        self.help.iter().try_for_each(|remedy| write!(f, "\n  help: {remedy}"))
+    }
+}
 
 /// Words advice for the user of a command.
 pub(super) fn word(advice: &Advice) -> String {
@@ -34,55 +85,23 @@ pub(super) fn word(advice: &Advice) -> String {
     text.to_owned()
 }
 
-/// Appends a line of help, unless the text has it already.
-pub(super) fn add_line(text: &mut String, remedy: &str) {
-    if !text.split(HELP_PREFIX).skip(1).any(|line| line == remedy) {
-        text.push_str(HELP_PREFIX);
-        text.push_str(remedy);
-    }
-}
-
-/// Splits a text into its facts and its lines of help.
-pub(super) fn split(text: &str) -> (&str, &str) {
-    text.split_at(text.find(HELP_PREFIX).unwrap_or(text.len()))
-}
-
-/// Lays out the one-line form of an error, which is its `{:#}` or the detail of failed rows.
-pub fn with_help_lines(line: &str) -> String {
-    let (facts, advice) = Advice::detach(line);
-    let mut text = facts.to_owned();
-    for advice in &advice {
-        add_line(&mut text, &word(advice));
-    }
-    text
-}
-
-/// The text of an error without its advice, for a warning that may be repeated.
-pub fn without_help(text: &str) -> String {
-    split(Advice::detach(text).0).0.to_owned()
-}
-
-/// The text of an error with its advice on the same line, for JSON or a log.
-pub fn in_one_line(text: &str) -> String {
-    with_help_lines(text).replace(HELP_PREFIX, "; ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_stored_detail_gets_the_words_of_the_command() {
-        let detail = Advice::attach("\"a b\"", [Advice::CreateDatabase("a b".to_owned())]);
-        let expected = "\"a b\"\n  help: create it with 'quorate db create \"a b\"'";
-        assert_eq!(with_help_lines(&detail), expected);
-        assert_eq!(without_help(&detail), "\"a b\"");
+    fn advice_gets_the_words_of_the_command() {
+        let text = Diagnostic::advised("\"a b\"", &[Advice::CreateDatabase("a b".to_owned())]);
+        let remedy = "create it with 'quorate db create \"a b\"'";
+        assert_eq!(text.to_string(), format!("\"a b\"\n  help: {remedy}"));
+        assert_eq!(text.in_one_line(), format!("\"a b\"; {remedy}"));
     }
 
     #[test]
-    fn other_texts_stay() {
-        for text in ["", "a; b (c; d)", "a; see 'quorate status'", "a\n  help: b"] {
-            assert_eq!(with_help_lines(text), text);
+    fn facts_stay_whatever_they_say() {
+        for facts in ["", "a; help: check the state of the nodes", "a\n  help: b"] {
+            let text = Diagnostic::advised(facts, &[]);
+            assert_eq!([text.to_string(), text.in_one_line()], [facts; 2]);
         }
     }
 }

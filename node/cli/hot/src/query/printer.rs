@@ -15,7 +15,7 @@ use quorate_protocol::batch::Values;
 
 use super::format::plain;
 use crate::{
-    fail::{Fail, in_one_line},
+    fail::{Diagnostic, Fail},
     logging::tell_with_help,
     output::Output,
     table::{Table, cut, printable},
@@ -99,7 +99,8 @@ impl Printer {
     /// Ends the current statement, and returns whether anything of it was printed.
     pub fn end_statement(&mut self, error: Option<&Error>) -> Result<bool, Fail> {
         if let Some(encoder) = &mut self.encoder {
-            let error = error.map(|error| in_one_line(&format!("{error:#}")));
+            let error =
+                error.map(|error| Diagnostic::advised(error, &error.advice()).in_one_line());
             encoder.end_statement(None, error.as_deref());
         }
         self.print_table()?;

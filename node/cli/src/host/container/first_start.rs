@@ -143,7 +143,7 @@ pub(super) async fn start_node(
     config: NodeConfig,
     env: &Env,
 ) -> Result<(Node, Client), Fail> {
-    let credentials = Credentials::load(&host.certs(), env.unix_time()).map_err(Fail::failed)?;
+    let credentials = Credentials::load(&host.certs(), env.unix_time()).map_err(Fail::advised)?;
     let shared = env.clone().with_local_delivery();
     let world = NodeEnv { env: shared.clone(), ..NodeEnv::system() };
     let node = Node::start(config, credentials, world, StartMode::Bootstrap)

@@ -51,7 +51,7 @@ pub(super) async fn prepare(
 
     let mut pacer = WaitPacer::new(Duration::MAX);
     while let Err(Fail::Failed(why)) = host.check_namespace() {
-        pacer.pause(&why).await?;
+        pacer.pause(&why.to_string()).await?;
     }
     let (_lock, _) = host.lock()?;
 
@@ -78,7 +78,7 @@ pub(super) async fn prepare(
                 variables.service.join()?;
                 return configure(host, &advertised, variables).map(|()| record);
             }
-            Err(Fail::Failed(why)) => pacer.pause(&why).await?,
+            Err(Fail::Failed(why)) => pacer.pause(&why.to_string()).await?,
             Err(other) => return Err(other),
         }
     }
@@ -95,7 +95,7 @@ async fn close(stand_in: &mut ListeningStandIn) {
 /// invitation.
 fn install_host_names(dir: &Path, host: &HostDirectory) -> Result<(), Fail> {
     for invitation in in_directory(dir)? {
-        let added = invitation.install_host_names(&host.certs()).map_err(Fail::failed)?;
+        let added = invitation.install_host_names(&host.certs()).map_err(Fail::advised)?;
         if !added.is_empty() {
             tell(&format!("note: this pod's certificate now also names {}", added.join(", ")));
         }

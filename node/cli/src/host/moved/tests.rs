@@ -129,6 +129,7 @@ fn a_copy_that_would_share_the_data_of_the_original_is_refused() {
         let root = machine(form);
         sh(&root, change);
         let Err(Fail::Failed(why)) = paths_after_start(&root, "b") else { panic!("{change}") };
+        let why = why.to_string();
         assert!(why.contains("both would use"), "{why}");
         sh(&root, "cmp a/node.toml b/node.toml");
         paths_after_start(&root, "a").unwrap();

@@ -38,7 +38,9 @@ pub(in crate::host) fn in_directory(dir: &Path) -> Result<Vec<Invitation>, Fail>
     let files = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file());
     let read = files.filter_map(|file| match Invitation::read(&file) {
         Err(InvitationError::Foreign) => None,
-        read => Some(read.map_err(|error| Fail::failed(format!("{}: {error}", file.display())))),
+        read => Some(read.map_err(|error| {
+            Fail::advised(error).map_facts(|why| format!("{}: {why}", file.display()))
+        })),
     });
     read.collect()
 }

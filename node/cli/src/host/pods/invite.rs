@@ -202,7 +202,7 @@ impl InvitationIssuer {
         advertise: Option<String>,
     ) -> Result<(), Fail> {
         let invited = self.ca.invite(&self.pki, name, (bearer, host_names), self.now);
-        let mut invitation = invited.map_err(Fail::failed)?;
+        let mut invitation = invited.map_err(Fail::advised)?;
         invitation.seeds.clone_from(&self.seeds);
         invitation.advertise = advertise;
         save(&self.out.join(name), &invitation)
@@ -220,7 +220,8 @@ impl InvitationIssuer {
         let Some(file) = invitation.file().filter(|_| !names.is_empty()) else { return Ok(false) };
         let changed = self.ca.add_host_names(&self.pki, invitation, &names);
         let changed = changed.map_err(|error| {
-            Fail::failed(format!("cannot add names to {}: {error}", file.display()))
+            Fail::advised(error)
+                .map_facts(|why| format!("cannot add names to {}: {why}", file.display()))
         })?;
         save(file, &changed).map(|()| true)
     }
@@ -275,7 +276,7 @@ pub(super) fn run(args: &InvitePodsArgs, env: &Env) -> Result<String, Fail> {
     } else {
         Authority::open(&pki, ten_year_config())
     };
-    let issuer = InvitationIssuer { ca: ca.map_err(Fail::failed)?, pki, out, seeds, now };
+    let issuer = InvitationIssuer { ca: ca.map_err(Fail::advised)?, pki, out, seeds, now };
 
     let updated = update_pods(args, &stateful_set, &earlier, &issuer)?;
     // A pod that is named for the sake of `--san` needs no second credential.

@@ -61,7 +61,7 @@ pub(super) fn everything(
     }
     findings.check_root(args);
     if let Err(Fail::Failed(why) | Fail::Usage(why)) = InitialSetup::read() {
-        findings.obstacles.push(why);
+        findings.obstacles.push(why.to_string());
     }
 
     // Every user may read `meta.db`, even one that can read no value.
@@ -122,7 +122,7 @@ impl StartupObstacles {
         }
 
         if let Err(Fail::Failed(why)) = volume::check_disk(host) {
-            self.obstacles.push(why);
+            self.obstacles.push(why.to_string());
         }
     }
 

@@ -246,7 +246,7 @@ impl InfluxReaderHandle {
     pub(super) async fn compare(&mut self) -> Result<ShardComparison, Fail> {
         let mut channel = self.ask(&ReaderRequest::Compare).await.map_err(reader_failure)?;
         let answer: Result<_, String> = channel.receive().await.map_err(reader_failure)?;
-        answer.map_err(Fail::Failed)
+        answer.map_err(Fail::failed)
     }
 
     /// Copies the files into the node at this address, and calls `show` with each new text of the
@@ -262,7 +262,7 @@ impl InfluxReaderHandle {
         loop {
             match channel.receive().await.map_err(reader_failure)? {
                 ImportUpdate::Progress(text) => show(text),
-                ImportUpdate::Failed(why) => return Err(Fail::Failed(why)),
+                ImportUpdate::Failed(why) => return Err(Fail::failed(why)),
                 ImportUpdate::Finished(outcome) => return Ok(outcome),
             }
         }
@@ -281,7 +281,7 @@ impl InfluxReaderHandle {
 /// The text of a failure, for a message between the two processes or within another one.
 pub(super) fn text_of(fail: Fail) -> String {
     match fail {
-        Fail::Failed(why) | Fail::Usage(why) => why,
+        Fail::Failed(why) | Fail::Usage(why) => why.to_string(),
         Fail::Told | Fail::Closed => "see above".to_owned(),
     }
 }
