@@ -30,10 +30,8 @@ use criterion::{
     measurement::WallTime,
 };
 use quorate_benches::fleet::{BATCH_ROWS, FIELDS, Parts, Shape};
-use quorate_node::{
-    handoff::{Handoff, HandoffConfig},
-    shard::{AggregateFilter, Config, ScanFilter, ShardStore},
-};
+use quorate_node_base::handoff::{Handoff, HandoffConfig};
+use quorate_node_shard::{AggregateFilter, Config, ScanFilter, ShardStore};
 use quorate_protocol::{
     aggregate::Windows,
     id::{NodeId, ShardId},

@@ -18,8 +18,10 @@ use quorate_certs::{Authority, Config as CertsConfig, Credentials, Roles, SERVER
 use quorate_client::{
     Env,
     config::TransportConfig,
-    connection::{Connection, Dialer, Local, client_config},
-    env::BoxFuture,
+    transport::{
+        connection::{Connection, Dialer, Local, client_config},
+        env::BoxFuture,
+    },
 };
 use quorate_node::{
     endpoint,

@@ -44,9 +44,9 @@ mod command {
 
 /// The promises to earlier releases.
 mod compatibility {
+    mod documented;
     mod minimal_client;
     mod oversized;
-    mod released_paths;
     mod releases;
     mod session;
     mod tutorial;

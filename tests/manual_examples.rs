@@ -9,6 +9,9 @@
 #[doc = include_str!("../README.md")]
 struct Readme;
 
+#[doc = include_str!("../certs/README.md")]
+struct CertsReadme;
+
 #[doc = include_str!("../client/README.md")]
 struct ClientReadme;
 

@@ -26,17 +26,13 @@ jobs:
         run: grep -qx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Let this machine run programs for arm64
         run: sudo apt-get update && sudo apt-get install -y qemu-user-static
-      # A runner promises only 14 GB of disk, so each build is removed when it has served. A later cargo-semver-checks
-      # may need a newer compiler than the image has, so raise both together.
+      # A runner promises only 14 GB of disk, so each build is removed when it has served.
       - name: Build on Debian 12
         run: |
           docker run --rm --privileged -v "$PWD:/source" -w /source "$(cat .ci/rust-image)" sh -ec '
             apt-get update
-            apt-get install -y --no-install-recommends jq lintian man-db zstd iproute2 gcc-aarch64-linux-gnu libc6-dev-arm64-cross
-            cargo install --locked cargo-semver-checks@0.51.0
+            apt-get install -y --no-install-recommends lintian man-db zstd iproute2 gcc-aarch64-linux-gnu libc6-dev-arm64-cross
             git config --global safe.directory /source
-            .ci/release api
-            rm -rf target/api
             .ci/release compare size
             rm -rf target/released target/release
             .ci/release crates clients

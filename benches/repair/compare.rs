@@ -77,7 +77,7 @@ async fn add_shards(world: &World, shards: u64) -> Outcome<()> {
     let name = "days".to_owned();
     let policy =
         PolicySpec { name: name.clone(), duration: 0, group_duration: DAY, replication: 3 };
-    world.client.change(Change::CreateDatabase { name, policy }).await?;
+    world.client.admin().change_metadata(Change::CreateDatabase { name, policy }).await?;
     let options =
         WriteOptions { retry_for: Duration::from_secs(120), ..WriteOptions::at(Level::All) };
     for days in (0..shards).collect::<Vec<_>>().chunks(100) {

@@ -15,7 +15,10 @@ use quorate_benches::{
     fleet::{BATCH_ROWS, FIELDS, INTERVAL, MEASUREMENT, Shape, Table, Values, tags},
     report::percentile,
 };
-use quorate_client::{Batch, Client, Layout, Series, WriteOptions};
+use quorate_client::{
+    Batch, Client, WriteOptions,
+    write::{Layout, Series},
+};
 use tokio::{
     task::JoinSet,
     time::{Instant, Interval, interval_at},

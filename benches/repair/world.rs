@@ -9,7 +9,7 @@ use quorate_benches::{
     fleet::{START, field_id},
     probe::{disk_usage, memory_of},
 };
-use quorate_client::{Batch, Client, Query, RepairRange, WriteOptions};
+use quorate_client::{Batch, Client, Query, WriteOptions, admin::RepairRange};
 use quorate_protocol::{
     batch::{PartHeader, Selection, encode_part},
     change::{Change, PolicySpec},
@@ -73,14 +73,20 @@ impl World {
             group_duration: 5200 * 7 * 86_400 * 1_000_000_000,
             replication: 3,
         };
-        client.change(Change::CreateDatabase { name: DATABASE.to_owned(), policy }).await?;
+        client
+            .admin()
+            .change_metadata(Change::CreateDatabase { name: DATABASE.to_owned(), policy })
+            .await?;
         let world = Self { nodes, client, source: Arc::new(Source::new(plan.values)?) };
         world.wait_up(3).await?;
         Ok(world)
     }
 
     async fn wait_up(&self, count: usize) -> Outcome<()> {
-        wait("connections", TIME_LIMIT, async || self.client.up().len() == count).await
+        wait("connections", TIME_LIMIT, async || {
+            self.client.admin().connected_nodes().len() == count
+        })
+        .await
     }
 
     fn third(&self) -> Outcome<NodeId> {
@@ -103,7 +109,7 @@ impl World {
         if !self.client.settle(TIME_LIMIT).await {
             return Err("a write does not end".into());
         }
-        for node in self.client.up() {
+        for node in self.client.admin().connected_nodes() {
             self.wait_unmarked(node).await?;
         }
         Ok(())
@@ -111,7 +117,11 @@ impl World {
 
     async fn wait_unmarked(&self, node: NodeId) -> Outcome<()> {
         wait("the end of a mark", REFILL_TIMEOUT, async || {
-            self.client.marks(node, TIME_LIMIT).await.is_ok_and(|marks| marks.is_empty())
+            self.client
+                .admin()
+                .repair_marks(node, TIME_LIMIT)
+                .await
+                .is_ok_and(|marks| marks.is_empty())
         })
         .await
     }
@@ -128,10 +138,10 @@ impl World {
         if !self.client.settle(TIME_LIMIT).await {
             return Err("a write does not end".into());
         }
-        for holder in self.client.up() {
+        for holder in self.client.admin().connected_nodes() {
             let drop =
                 HintsDo { target: third, action: HintAction::Drop, shard: None, force_any: false };
-            self.client.hints_do(holder, drop, TIME_LIMIT).await?;
+            self.client.admin().retry_or_drop_hints(holder, drop, TIME_LIMIT).await?;
         }
         self.nodes.restart(THIRD).await;
         self.wait_up(3).await?;
@@ -139,7 +149,7 @@ impl World {
         let look = RepairRange { to: START + 1, mode: RepairMode::Look, ..RepairRange::default() };
         let shard = self.shard()?;
         wait("a node that can be repaired", TIME_LIMIT, async || {
-            let looked = self.client.repair(shard, third, look, |_| {}).await;
+            let looked = self.client.admin().repair_shard(shard, third, look, |_| {}).await;
             looked.is_ok_and(|report| report.unheard.is_empty())
         })
         .await?;
@@ -152,7 +162,7 @@ impl World {
     pub(crate) async fn repair(&self) -> Outcome<(u64, u64)> {
         let shard = self.shard()?;
         let range = RepairRange::default();
-        let report = self.client.repair(shard, self.third()?, range, |_| {}).await?;
+        let report = self.client.admin().repair_shard(shard, self.third()?, range, |_| {}).await?;
         if !report.unheard.is_empty() || report.done.rows == 0 {
             return Err(format!("nothing was repaired: {report:?}").into());
         }
@@ -166,11 +176,11 @@ impl World {
         let Lost { from, to, .. } = lost;
         let range = RepairRange { from, to, mode: RepairMode::Later, ..RepairRange::default() };
         let begun = Instant::now();
-        self.client.repair(shard, third, range, |_| {}).await?;
+        self.client.admin().repair_shard(shard, third, range, |_| {}).await?;
         self.wait_unmarked(third).await?;
         let took = begun.elapsed();
         let look = RepairRange { mode: RepairMode::Look, ..range };
-        let left = self.client.repair(shard, third, look, |_| {}).await?;
+        let left = self.client.admin().repair_shard(shard, third, look, |_| {}).await?;
         if left.done.lacking > 0 {
             return Err(format!("the mark is over, and the node lacks something: {left:?}").into());
         }
@@ -196,7 +206,9 @@ impl World {
     pub(crate) async fn wait_compared(&self) -> Outcome<()> {
         wait("the comparisons", REFILL_TIMEOUT, async || {
             sleep(POLL_INTERVAL * 10).await;
-            let Ok(survey) = self.client.survey(TIME_LIMIT).await else { return false };
+            let Ok(survey) = self.client.admin().cluster_status(TIME_LIMIT).await else {
+                return false;
+            };
             survey.members.into_iter().all(|(_, report)| {
                 let comparisons = report.ok().and_then(|report| report.comparisons);
                 comparisons.is_some_and(|comparisons| {

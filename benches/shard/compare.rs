@@ -10,10 +10,8 @@ use quorate_benches::{
     probe::disk_usage,
     report::{Line, Summary},
 };
-use quorate_node::{
-    executor::Executor,
-    shard::{Config, DigestFilter, ScanFilter, ShardStore},
-};
+use quorate_node_shard::{Config, DigestFilter, ScanFilter, ShardStore};
+use quorate_segment::executor::Executor;
 
 use super::{
     Plan,

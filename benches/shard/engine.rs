@@ -14,16 +14,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_node::{
-    disk::SystemDisk,
-    executor::Executor,
-    journal::{Committed, Durability, Journal, JournalConfig, JournalError, JournalHome, Sink},
-    shard::{AdmitError, Config, ShardStore},
+use quorate_node_base::journal::{
+    Committed, Durability, Journal, JournalConfig, JournalError, JournalHome, Sink,
 };
+use quorate_node_shard::{AdmitError, Config, ShardStore};
 use quorate_protocol::{
     batch::EncodedBatch,
     id::{NodeId, Sequence, ShardId},
 };
+use quorate_segment::{disk::SystemDisk, executor::Executor};
 use tokio::{task::JoinHandle, time::sleep};
 
 /// How often a node gives its journal back.
@@ -156,7 +155,7 @@ fn open_journal(
     let home = JournalHome { directory, node: NodeId(1), salt: 7, applied, durability };
     let config = JournalConfig::default();
     let disk = Arc::new(SystemDisk);
-    let opened = Journal::open(config, home, disk, Executor::Thread, sink, recovered);
+    let opened = Journal::open(config, home, None, disk, Executor::Thread, sink, recovered);
     opened.expect("the journal can be opened").0
 }
 

@@ -16,11 +16,9 @@ use quorate_benches::{
     probe::{Peak, cpu, disk_usage, thread_cpu},
     report::{Line, Summary},
 };
-use quorate_node::{
-    executor::Executor,
-    shard::{AggregateFilter, Config, ScanFilter, ShardStore},
-};
+use quorate_node_shard::{AggregateFilter, Config, ScanFilter, ShardStore};
 use quorate_protocol::aggregate::Windows;
+use quorate_segment::executor::Executor;
 
 use super::{
     Plan,

@@ -100,7 +100,7 @@ impl World {
             replication: u32::try_from(members.len())?,
         };
         let name = DATABASE.to_owned();
-        client.change(Change::CreateDatabase { name, policy }).await?;
+        client.admin().change_metadata(Change::CreateDatabase { name, policy }).await?;
 
         // Makes the group and the fields.
         let mut rows = Rows::new(FLEET);
@@ -153,7 +153,7 @@ impl World {
 
     /// What a holder says of its queue: delivered, pending.
     pub(crate) async fn queue(&self, holder: NodeId) -> Outcome<(u64, u64)> {
-        let status = self.client.node_status(holder, Duration::from_secs(5)).await?;
+        let status = self.client.admin().node_status(holder, Duration::from_secs(5)).await?;
         let queue = status.queues.iter().find(|queue| queue.target == TARGET);
         Ok(queue.map_or((0, 0), |queue| (queue.delivered, queue.pending)))
     }

@@ -7,12 +7,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_node::{
-    disk::SystemDisk,
-    executor::Executor,
+use quorate_node_base::{
     handoff::{Handoff, HandoffConfig},
+    losses::Losses,
 };
 use quorate_protocol::{batch::PartHeader, id::NodeId};
+use quorate_segment::{disk::SystemDisk, executor::Executor};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Opens queues.
 pub(crate) fn open(path: PathBuf, config: HandoffConfig) -> Outcome<Handoff> {
-    Ok(Handoff::open(config, path, 1, Arc::new(SystemDisk), Executor::Thread)?.0)
+    Ok(Handoff::open(config, path, 1, Arc::new(SystemDisk), Executor::Thread, Losses::default())?.0)
 }
 
 /// Puts parts into a holder's queue for the target. The holder must be down.

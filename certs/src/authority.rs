@@ -100,6 +100,7 @@ impl Authority {
     ///
     /// # Errors
     /// A bad cluster name, or a validity that X.509 cannot express.
+    #[doc(hidden)]
     pub fn ephemeral(cluster: &str, config: Config, now: UnixTime) -> Result<Self, IssueError> {
         Self::with_key(cluster, config, now, crate::key::generate_ephemeral()?)
     }
@@ -151,6 +152,7 @@ impl Authority {
 
     /// The roots that its identities trust, as in every `ca.crt` that it writes: usually one
     /// certificate.
+    #[doc(hidden)]
     #[must_use]
     pub fn roots(&self) -> &[CertificateDer<'static>] {
         &self.roots
@@ -198,6 +200,7 @@ impl Authority {
     ///
     /// # Errors
     /// A bad name, or an expired CA.
+    #[doc(hidden)]
     pub fn issue_node_in_memory(
         &self,
         name: &str,
@@ -212,6 +215,7 @@ impl Authority {
     ///
     /// # Errors
     /// A bad name, no role, or an expired CA.
+    #[doc(hidden)]
     pub fn issue_client_in_memory(
         &self,
         name: &str,

@@ -82,6 +82,7 @@ impl Credentials {
     }
 
     /// Also refuses these certificates.
+    #[doc(hidden)]
     #[must_use]
     pub fn revoking(mut self, revoked: &Revocations) -> Self {
         self.revoked = self.revoked.union(revoked);
@@ -106,6 +107,7 @@ impl Credentials {
     }
 
     /// The revoked certificates.
+    #[doc(hidden)]
     #[must_use]
     pub fn revocations(&self) -> &Revocations {
         &self.revoked
@@ -113,12 +115,14 @@ impl Credentials {
 
     /// Whether this is the serial number of a trusted CA. Revoking it would lock nobody out,
     /// because peers do not send that certificate.
+    #[doc(hidden)]
     #[must_use]
     pub fn is_authority(&self, serial: &Serial) -> bool {
         serial.is_among(&self.root_certificates)
     }
 
     /// Judges peers' certificates by this clock instead of the system's: for runs on virtual time.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_time(mut self, time: Arc<dyn TimeProvider>) -> Self {
         self.time = time;
@@ -132,6 +136,7 @@ impl Credentials {
     }
 
     /// The certificates presented to peers, leaf first.
+    #[doc(hidden)]
     #[must_use]
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.certified_key.cert
@@ -144,6 +149,7 @@ impl Credentials {
     }
 
     /// A warning, if the certificate expires less than `within` after `now`.
+    #[doc(hidden)]
     #[must_use]
     pub fn expires_soon(&self, now: UnixTime, within: Duration) -> Option<ExpiresSoon> {
         (Moment::from(now).plus(within.as_secs()) > self.not_after)
@@ -154,6 +160,7 @@ impl Credentials {
     ///
     /// # Errors
     /// Only what the TLS library refuses, such as a provider without TLS 1.3.
+    #[doc(hidden)]
     pub fn server_config(&self, alpn: &[u8]) -> Result<ServerConfig, rustls::Error> {
         let details = (Arc::clone(&self.provider), Arc::clone(&self.time));
         let mut config = ServerConfig::builder_with_details(details.0, details.1)
@@ -171,6 +178,7 @@ impl Credentials {
     ///
     /// # Errors
     /// Only what the TLS library refuses, such as a provider without TLS 1.3.
+    #[doc(hidden)]
     pub fn client_config(&self, alpn: &[u8]) -> Result<ClientConfig, rustls::Error> {
         let details = (Arc::clone(&self.provider), Arc::clone(&self.time));
         let mut config = ClientConfig::builder_with_details(details.0, details.1)
@@ -189,6 +197,7 @@ impl Credentials {
     ///
     /// # Errors
     /// No identity in it, one of another cluster, or not made for the dialling side.
+    #[doc(hidden)]
     pub fn verify_peer(&self, chain: &[CertificateDer<'_>]) -> Result<Identity, PeerError> {
         let peer = self.of_our_cluster(chain)?;
         made_for(chain, peer, TlsSide::Dialling)
@@ -210,6 +219,7 @@ impl Credentials {
     ///
     /// # Errors
     /// As [`Self::verify_peer`], and if the peer is a client or another node.
+    #[doc(hidden)]
     pub fn verify_node(
         &self,
         chain: &[CertificateDer<'_>],
@@ -231,6 +241,7 @@ impl Credentials {
     ///
     /// # Errors
     /// It was revoked, or its CA is not trusted any more, or as [`Self::verify_peer`].
+    #[doc(hidden)]
     pub fn still_accepts(&self, chain: &[CertificateDer<'_>]) -> Result<(), PeerError> {
         let peer = self.verify_peer(chain)?;
         let Some((leaf, intermediates)) = chain.split_first() else {

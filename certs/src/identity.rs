@@ -208,7 +208,7 @@ impl Identity {
     ///
     /// # Errors
     /// Not a certificate, not exactly one URI, or a URI that is no identity.
-    pub fn from_certificate(leaf: &CertificateDer<'_>) -> Result<Self, IdentityError> {
+    pub(crate) fn from_certificate(leaf: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         only_uri(&parse_der(leaf)?)?.parse()
     }
 }

@@ -62,6 +62,7 @@ impl Authority {
     ///
     /// # Errors
     /// A file that is no request, or asks for what no certificate has; as [`Self::issue_node`].
+    #[doc(hidden)]
     pub fn sign_request(
         &self,
         dir: &Path,

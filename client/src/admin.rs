@@ -1,4 +1,4 @@
-//! Administration: databases, deletions, tokens, the status of the cluster, repairs and hints.
+//! Administration: databases, deletions, grants, tokens, the status of the cluster, and repairs.
 //!
 //! [`Client::admin`](crate::Client::admin) returns an [`Admin`], which has all these calls. The
 //! command `quorate` is built on them.
@@ -47,38 +47,48 @@ use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{boxed, code::Code, message::Request};
-#[doc(inline)]
+#[doc(hidden)]
 pub use quorate_protocol::{
     change::{Change, Outcome, PolicyChange, PolicySpec},
     deletion::Deletion,
-    grant::{Access, ClientGrants, GrantScope},
-    id::{DatabaseId, NodeId, ShardId},
-    map::{ClusterMap, Database, Draining, MoveReason, MoveStep, Policy, Wish},
-    message::{Conversion, Deleted, Image, MovePlan, NodeForecast, PlannedMove, Spanned},
+    map::{Draining, MoveReason, MoveStep, Wish},
+    message::{Conversion, Image, MovePlan, NodeForecast, PlannedMove, Spanned},
     restore::Metadata,
-    token::{Token, TokenHash},
+    token::TokenHash,
+};
+#[doc(inline)]
+pub use quorate_protocol::{
+    grant::{Access, ClientGrants, DatabaseGrant, GrantScope},
+    id::{DatabaseId, NodeId, ShardId},
+    map::{ClusterMap, Database, Policy},
+    message::{Deleted, MemberReport, RepairMode, Repaired},
+    token::Token,
 };
 use quorate_transport::connection::{Reply, RequestError};
-#[doc(inline)]
+#[doc(hidden)]
 pub use quorate_transport::usage::{ConnectionUsage, NodeTraffic};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 pub use self::{
     databases::PolicyOptions,
-    definitions::Definitions,
     deletions::DeleteQuery,
+    repair::{RepairRange, RepairReport},
+    status::ClusterReport,
+    time::ClusterTime,
+    tokens::{TokenRights, TokenSecret},
+    usage::{DatabaseUsage, Figure, MeasurementUsage},
+};
+#[doc(hidden)]
+pub use self::{
+    definitions::Definitions,
     hints::HintStream,
     image::{ImageDownload, ImageUpload},
     local::{PeerUsage, Usage},
     reach::{Dialler, Direction},
-    repair::{RepairRange, RepairReport},
     restore::{Restore, RestoredShard},
     shards::{BucketDigest, DigestRange},
-    status::ClusterReport,
-    time::ClusterTime,
-    tokens::{TokenNews, TokenRights, TokenSecret, token_hash},
-    usage::{DatabaseUsage, Figure, MeasurementUsage},
+    tokens::{TokenNews, token_hash},
 };
 use crate::{
     config::deadline_in,
@@ -90,12 +100,19 @@ use crate::{
 const MAX_ANSWER: usize = 64 << 20;
 
 /// The administrative calls of a client; [`Client::admin`](crate::Client::admin) returns this
-/// handle. Calls that change the cluster need a certificate with the role `admin`.
+/// handle. Calls that change the cluster need a certificate with the role `admin`, and return
+/// when this client's map has the change.
+///
+/// # Errors
+/// Every change fails with [`Error::Refused`] if the cluster refuses it, or if there is no leader
+/// within [`meta_timeout`](crate::config::ClientConfig::meta_timeout). The error then has the code
+/// of the last failure, and the change may still take effect.
 #[derive(Clone, Copy)]
 pub struct Admin<'a> {
     core: &'a ClientCore,
 }
 
+#[doc(hidden)]
 impl<'a> Admin<'a> {
     pub(crate) const fn new(core: &'a ClientCore) -> Self {
         Self { core }

@@ -12,7 +12,6 @@ mod writing;
 mod builder;
 mod early_clock;
 mod reading;
-mod released;
 mod variables;
 
 use std::{fmt, ops::Range, sync::Arc, time::Duration};
@@ -92,21 +91,13 @@ impl Client {
         Admin::new(&self.core)
     }
 
-    /// Reads the rows of one shard in a range of times, at quorum and with the version of each
-    /// value. Backups use this.
+    /// Reads the rows of one shard in a range of times, with the version of each value. Backups use
+    /// this.
     ///
     /// # Errors
     /// [`Code::ShardGone`](crate::error::Code::ShardGone) if [`Self::map`] does not have the shard.
-    pub fn stored_rows(&self, shard: ShardId, times: Range<i64>) -> Result<StoredRows, Error> {
-        self.stored_rows_at(shard, times, Level::Quorum)
-    }
-
-    /// Like [`Self::stored_rows`], at this level.
-    ///
-    /// # Errors
-    /// As [`Self::stored_rows`].
     #[doc(hidden)]
-    pub fn stored_rows_at(
+    pub fn stored_rows(
         &self,
         shard: ShardId,
         times: Range<i64>,
@@ -116,6 +107,7 @@ impl Client {
     }
 
     /// The clock, randomness and network that this client uses.
+    #[doc(hidden)]
     #[must_use]
     pub fn env(&self) -> &Env {
         &self.core.env
@@ -129,6 +121,7 @@ impl Client {
     }
 
     /// Returns a receiver that is notified of every new map.
+    #[doc(hidden)]
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<ClusterMap>> {
         self.core.topology.watch()
@@ -144,6 +137,7 @@ impl Client {
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
     #[boxed]
     pub async fn current_map(&self, timeout: Duration) -> Result<Arc<ClusterMap>, Error> {
         let _wait = self.read_time.wait(WAIT_FOR_MAJORITY);

@@ -50,7 +50,7 @@
 //! | list series, tag keys or tag values | [`Client::series`], [`Client::list`] | [`read`] |
 //! | follow new writes | [`Client::subscribe`] | [`subscribe`] |
 //! | delete points, or drop a field | [`Admin::delete`](admin::Admin::delete), [`Client::preview_delete`] | [`admin`] |
-//! | manage databases, tokens and nodes | [`Client::admin`] | [`admin`] |
+//! | manage databases, grants and tokens | [`Client::admin`] | [`admin`] |
 //!
 //! # Features
 //!
@@ -83,20 +83,16 @@ mod concurrent;
 pub mod config;
 mod core;
 pub mod error;
-#[doc(hidden)]
-pub mod history;
+mod history;
 #[cfg(feature = "internal-http")]
 #[doc(hidden)]
 pub mod http;
 mod lines;
 mod lookup;
 pub mod read;
-#[doc(hidden)]
-pub mod receipt;
+mod receipt;
 #[cfg(feature = "recorder")]
 pub mod recorder;
-#[doc(hidden)]
-mod released;
 #[doc(hidden)]
 pub mod spans;
 pub mod spool;
@@ -111,20 +107,21 @@ pub mod writer;
 pub use quorate_derive::{FromRow, ToPoint};
 #[doc(inline)]
 pub use quorate_protocol::{batch::Batch, consistency::Level, point::Point};
-#[doc(hidden)]
-pub use quorate_transport::{backoff, connection, env, lane, pool};
 // The items of other crates that appear in signatures, so that an application needs no dependency
 // of its own for them.
 #[doc(no_inline)]
 pub use {
-    bytes::Bytes, futures_core::Stream, quorate_certs::Credentials, quorate_transport::env::Env,
-    rustls, tokio::sync::watch,
+    bytes::Bytes,
+    futures_core::Stream,
+    quorate_certs::{self as certs, Credentials},
+    rustls,
 };
-#[doc(no_inline)]
-pub use {quorate_certs as certs, quorate_protocol as protocol, quorate_transport as transport};
-
 #[doc(hidden)]
-pub use crate::released::*;
+pub use {
+    quorate_protocol as protocol,
+    quorate_transport::{self as transport, env::Env},
+};
+
 #[doc(inline)]
 pub use crate::{
     client::{Client, ClientBuilder},

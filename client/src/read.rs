@@ -94,6 +94,8 @@ pub use quorate_protocol::{
     select::{Comparison, Condition, FieldCells, Grid, Grouping, Listed, Pick, Selector, Table},
 };
 
+#[doc(hidden)]
+pub use self::stored::StoredRows;
 pub use self::{
     aggregate::{SeriesWindows, WindowStream},
     from_row::FromRow,
@@ -103,7 +105,6 @@ pub use self::{
     reduce::{Reduced, ReducedStream},
     row::{Row, RowIter},
     rows::RowStream,
-    stored::StoredRows,
     tags::Tags,
     typed::TypedStream,
     value::FromValue,

@@ -138,9 +138,10 @@ pub struct Receipt {
     /// The version of the written rows. Some rows may have been given a higher version to win over
     /// an earlier write. This field then has the highest version that was used.
     ///
-    /// In a [`WriteError`](crate::WriteError), this field has the version with which the failed
-    /// rows may be sent again. If the shards need different versions, the field has the lowest of
-    /// them. [`Client::resend`](crate::Client::resend) still uses the right version for each shard.
+    /// In a [`WriteError`](crate::error::WriteError), this field has the version with which the
+    /// failed rows may be sent again. If the shards need different versions, the field has the
+    /// lowest of them. [`Client::resend`](crate::Client::resend) still uses the right version for
+    /// each shard.
     pub version: Version,
     /// The index of the cluster map that routed the write.
     pub meta_index: MetaIndex,

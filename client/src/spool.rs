@@ -32,8 +32,8 @@
 //! already returned `Spooled`. The refusal is synced before the push fails, so the spool never
 //! sends such a point, also after a restart.
 //!
-//! [`Pushed::Written`]: crate::Pushed::Written
-//! [`Pushed::Spooled`]: crate::Pushed::Spooled
+//! [`Pushed::Written`]: crate::writer::Pushed::Written
+//! [`Pushed::Spooled`]: crate::writer::Pushed::Spooled
 
 // Reading order: `store` is an open spool, `directory` claims and lists its files, `entry` is the
 // content of a record, `log` appends records, `catalog` reads them, and `replay` sends them to the
@@ -71,9 +71,7 @@ pub(crate) use self::{
     replay::SpoolReplay,
     store::{RecoveredSpool, SpoolStore},
 };
-#[doc(hidden)]
-pub use crate::error::SpoolError;
-use crate::{admin::PolicyOptions, config::FOREVER, writer::WriterConfig};
+use crate::{admin::PolicyOptions, config::FOREVER, error::SpoolError, writer::WriterConfig};
 
 /// The directory and settings of a writer's spool. Pass it to
 /// [`Client::spooled_writer`](crate::Client::spooled_writer).

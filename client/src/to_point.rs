@@ -97,7 +97,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::Value;
+    use crate::write::Value;
 
     fn line(point: Result<Point, PointError>) -> String {
         String::from_utf8(point.unwrap().to_line()).unwrap()

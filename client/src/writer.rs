@@ -65,13 +65,11 @@ use self::{
     state::{BatchSendJob, ShardQueues},
     stats::WriterCounters,
 };
-#[doc(hidden)]
-pub use crate::error::{GivenUp, PushError};
 use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
     core::ClientCore,
-    error::{Explanation, RowId, SpoolError},
+    error::{Explanation, PushError, RowId, SpoolError},
     spool::{Spool, SpoolOwner, SpoolReplay, SpoolStats, SpoolStore},
     write::target::TargetDatabase,
 };

@@ -26,26 +26,6 @@ mod memory;
 
 pub use self::{feed::FeedConfig, http::HttpConfig, leaving::LeavingConfig};
 
-/// Unused. It stays for programs that were written against a release.
-#[doc(hidden)]
-pub const TABLES: [(&str, &str, &str); 11] = [
-    ("transport", "TransportConfig", quorate_transport::config::TRANSPORT_SOURCE),
-    ("certificates", "CertificatesConfig", quorate_transport::config::CERTIFICATES_SOURCE),
-    ("limits", "LimitsConfig", include_str!("limits/config.rs")),
-    ("journal", "JournalConfig", quorate_node_base::JOURNAL_SOURCE),
-    ("shard", "Config", quorate_node_shard::CONFIG_SOURCE),
-    ("feed", "FeedConfig", include_str!("config/feed.rs")),
-    ("handoff", "HandoffConfig", quorate_node_base::HANDOFF_SOURCE),
-    ("drain", "DrainConfig", quorate_node_base::DRAIN_SOURCE),
-    ("meta", "MetaConfig", quorate_node_meta::CONFIG_SOURCE),
-    ("leaving", "LeavingConfig", include_str!("config/leaving.rs")),
-    ("http_limits", "HttpConfig", include_str!("config/http.rs")),
-];
-
-/// Unused. It stays for programs that were written against a release.
-#[doc(hidden)]
-pub const SETTINGS: (&str, &str) = ("NodeConfig", include_str!("config.rs"));
-
 const YEAR: u64 = 365 * 24 * 3600;
 
 /// One node's settings.
@@ -220,6 +200,7 @@ impl Default for NodeConfig {
 impl NodeConfig {
     /// The names of the top-level settings that differ in `other`, except those that can change
     /// while a node runs.
+    #[doc(hidden)]
     pub fn differences(&self, other: &Self) -> Vec<String> {
         let table = |config: &Self| toml::Table::try_from(config).unwrap_or_default();
         let ours = table(self);

@@ -49,6 +49,7 @@ mod sink;
 #[cfg(test)]
 #[path = "../../protocol/tests/spec/mod.rs"]
 mod spec;
+#[doc(hidden)]
 pub mod start;
 mod tasks;
 #[cfg(feature = "testing")]
@@ -56,20 +57,14 @@ pub mod testing;
 #[doc(hidden)]
 pub mod tools;
 
-use quorate_node_base::{disk_watch, losses, marks};
-#[doc(hidden)]
-pub use quorate_node_base::{handoff, journal, poison};
-#[doc(hidden)]
-pub use quorate_node_meta as meta;
-#[doc(hidden)]
-pub use quorate_node_shard as shard;
-#[doc(hidden)]
-pub use quorate_segment::{self as segment, disk, executor};
+use quorate_node_base::{disk_watch, handoff, journal, losses, marks};
+use quorate_node_meta as meta;
+use quorate_node_shard as shard;
+use quorate_segment::{self as segment, disk, executor};
 
 #[doc(hidden)]
-pub use crate::disk_watch::DiskFault;
+pub use crate::members::rewrite_lost_shards::{Writer, WriterError, Writers};
 pub use crate::{
     config::NodeConfig,
-    members::rewrite_lost_shards::{Writer, WriterError, Writers},
     start::{Node, NodeEnv, StartError, StartMode},
 };

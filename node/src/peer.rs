@@ -35,7 +35,7 @@ impl fmt::Display for Peer {
 impl Peer {
     /// Whether the peer is a minimal client, which may only write, scan and read the map.
     #[must_use]
-    pub const fn is_minimal(&self) -> bool {
+    pub(crate) const fn is_minimal(&self) -> bool {
         self.minor == quorate_protocol::hello::MINIMAL_MINOR
     }
 }

@@ -96,23 +96,32 @@ pub enum StartMode {
     Join(Vec<String>),
 }
 
-/// The environment of a node, which tests replace.
+/// The clock, sockets and disk of a node. Programs pass [`NodeEnv::system`], and Quorate's own
+/// simulations replace them.
 #[derive(Clone)]
 pub struct NodeEnv {
     /// Clock, randomness and sockets.
+    #[doc(hidden)]
     pub env: Env,
     /// Files, apart from LMDB's.
+    #[doc(hidden)]
     pub disk: Arc<dyn Disk>,
     /// Whether disk work runs in the calling task. This is only for simulations under a paused
     /// clock, whose time must not advance while a thread works.
+    #[doc(hidden)]
     pub inline: bool,
     /// The highest minor version of the protocol that the node announces, normally [`MINOR`]. Other
     /// values are only for simulated upgrades, and add no features.
+    #[doc(hidden)]
     pub minor: u16,
     /// Creates the clients with which a lost node, once it is back, rewrites data that the
     /// recovered cluster never knew; see `quorate::writers::Clients`. With `None`, the default, the
     /// node keeps such data and raises a notice.
+    #[doc(hidden)]
     pub writers: Option<Arc<dyn Writers>>,
+    /// Learns why the start waits for another process of the node.
+    #[doc(hidden)]
+    pub obstacle: Obstacle,
 }
 
 impl NodeEnv {
@@ -125,6 +134,7 @@ impl NodeEnv {
             inline: false,
             minor: MINOR,
             writers: None,
+            obstacle: Obstacle::default(),
         }
     }
 }
@@ -155,32 +165,11 @@ impl Node {
         world: NodeEnv,
         mode: StartMode,
     ) -> Result<Self, StartError> {
-        Self::start_reporting(config, credentials, world, mode, Obstacle::default()).await
-    }
-
-    /// Like [`Self::start`], and tells `obstacle` why the start waits for another process.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
-    #[doc(hidden)]
-    #[boxed]
-    pub async fn start_reporting(
-        config: NodeConfig,
-        credentials: Credentials,
-        world: NodeEnv,
-        mode: StartMode,
-        obstacle: Obstacle,
-    ) -> Result<Self, StartError> {
         crate::platform::warn_unless_linux();
 
         loop {
-            let attempt = Self::try_start(
-                config.clone(),
-                credentials.clone(),
-                world.clone(),
-                mode.clone(),
-                &obstacle,
-            );
+            let attempt =
+                Self::try_start(config.clone(), credentials.clone(), world.clone(), mode.clone());
             if let Some(node) = attempt.await? {
                 return Ok(node);
             }
@@ -194,7 +183,6 @@ impl Node {
         credentials: Credentials,
         world: NodeEnv,
         mode: StartMode,
-        obstacle: &Obstacle,
     ) -> Result<Option<Self>, StartError> {
         config.transport = config.transport.bounded();
         let owner = credentials.identity();
@@ -306,6 +294,7 @@ impl Node {
 
         // Wait for any other process of this node, enter a cluster if necessary, and open the
         // stores.
+        let obstacle = world.obstacle.clone();
         let opened = async {
             let starting = StartingProcess {
                 data: &config.data,
@@ -314,7 +303,7 @@ impl Node {
                 elsewhere: is_elsewhere.then_some(advertise.as_str()),
                 is_away,
             };
-            if waiting::before_opening(starting, obstacle).await? == StartVerdict::StartAgain {
+            if waiting::before_opening(starting, &obstacle).await? == StartVerdict::StartAgain {
                 return Ok(None);
             }
 
@@ -349,7 +338,7 @@ impl Node {
         addresses::add_fallback_addresses(&services.membership, extra_addresses, &identity.members);
         services.membership.hold_elections();
         services.membership.duplicates.set_away(is_away);
-        let verdict = waiting::before_serving(&services.membership, &advertise, obstacle).await;
+        let verdict = waiting::before_serving(&services.membership, &advertise, &obstacle).await;
         let server = early_server.unwrap_or_else(serve);
         services.limit_watch.follow_connections(server.limits());
         let node =
@@ -390,6 +379,7 @@ impl Node {
     }
 
     /// The node's id.
+    #[doc(hidden)]
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.services.cx.node
@@ -409,6 +399,7 @@ impl Node {
 
     /// Waits until this node has left the cluster and other nodes have its hints. Then shut it
     /// down. It does not start again.
+    #[doc(hidden)]
     #[boxed]
     pub async fn left(&self) {
         let mut left = self.services.departure.left.subscribe();
@@ -420,6 +411,7 @@ impl Node {
     /// an old copy and it has a new id, or that directory was gone and has come back, or members
     /// have refused this process for another one of the node. Then shut the node down, and start it
     /// again as a member on the same files and at the same address. It answers nothing until then.
+    #[doc(hidden)]
     #[boxed]
     pub async fn outlived(&self) {
         let mut outlived = self.services.membership.restart_needed.subscribe();
@@ -512,12 +504,14 @@ impl Node {
 
     /// Applies the settings that can change while the node runs, which are those of `[drain]`.
     /// Returns the names of the other settings that differ, which need a restart.
+    #[doc(hidden)]
     pub fn reload(&self, config: &NodeConfig) -> Vec<String> {
         self.services.deliveries.reconfigure(&config.drain);
         self.services.cx.config.differences(config)
     }
 
     /// The term in which this node leads the metadata group, if it does; for tests of elections.
+    #[doc(hidden)]
     #[must_use]
     pub fn leads(&self) -> Option<u64> {
         self.services.cx.meta.leads()
@@ -532,6 +526,7 @@ impl Node {
 
     /// Members that this node has dialled, and the minor version agreed on with each; for tests of
     /// versions side by side.
+    #[doc(hidden)]
     #[must_use]
     pub fn minors(&self) -> Vec<(NodeId, u16)> {
         let up = self.services.cx.pool.up();
@@ -539,6 +534,7 @@ impl Node {
     }
 
     /// Bytes of batches that are kept for followers; for tests of what they cost.
+    #[doc(hidden)]
     #[must_use]
     pub fn followed_bytes(&self) -> u64 {
         self.services.feeds.kept_bytes()
@@ -552,6 +548,7 @@ impl Node {
     }
 
     /// Folds all fresh batches into LMDB now; for tests of stored data.
+    #[doc(hidden)]
     #[boxed]
     pub async fn fold(&self) {
         for shard in self.services.shards.shards() {

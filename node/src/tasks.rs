@@ -165,7 +165,7 @@ pub(crate) async fn expire_hints(cx: Arc<NodeContext>, handoff: Arc<Handoff>, ma
 
         let Some(now) = cx.clocks.trusted() else { continue };
         let repairable = |target, hint: &HintRecord| is_repairable(&cx, target, hint);
-        match handoff.expire_repairable(now, &repairable, &marks, time_range).await {
+        match handoff.expire(now, &repairable, &marks, time_range).await {
             Ok(expiry) => log_expiry(expiry),
             Err(error) => tracing::warn!(%error, "cannot expire old hints"),
         }

@@ -12,7 +12,6 @@ pub use self::{
     inventory::Inventory,
 };
 pub use crate::{
-    config::{SETTINGS, TABLES},
     data::{
         DataDir, DataError,
         place::{is_same_file, shared_store},

@@ -62,6 +62,7 @@ pub fn value_cmp(a: ValueRef<'_>, b: ValueRef<'_>) -> Ordering {
 
 impl Partial {
     /// The aggregate of a single value.
+    #[doc(hidden)]
     #[must_use]
     pub fn one(time: i64, value: Value) -> Self {
         let end = match &value {
@@ -80,6 +81,7 @@ impl Partial {
 
     /// Aggregates the present values of a column in a range of its rows. `times` holds the time of
     /// each row, strictly ascending. Returns `None` if no value is present.
+    #[doc(hidden)]
     #[must_use]
     pub fn of(times: &[i64], column: &Column, rows: Range<usize>) -> Option<Self> {
         let present = &column.present;
@@ -104,6 +106,7 @@ impl Partial {
     /// Merges in the aggregate of other values of the same field. If both have a first or last
     /// value at the same time, the larger one by [`ValueRef::canonical_cmp`] wins. That happens
     /// only if a value was aggregated twice.
+    #[doc(hidden)]
     pub fn merge(&mut self, other: &Self) {
         self.count = self.count.saturating_add(other.count);
         self.sum.merge(other.sum);

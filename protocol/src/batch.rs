@@ -36,9 +36,9 @@ pub use convert::Conversions;
 #[doc(hidden)]
 pub use decode::BlockIndex;
 pub use decode::{
-    DecodedBatch, DecodedKeys, DecodedMeasurement, DecodedSeries, EncodedBatch, EncodedColumn,
-    EncodedMeasurement, EncodedSeries, Excerpt, Home, KnownSeries, LazyMeasurement,
-    ListedMeasurement, Outline, PartError, Sample, SampledField, Samples, SeriesList, SeriesTags,
+    DecodedBatch, DecodedMeasurement, DecodedSeries, EncodedBatch, EncodedColumn,
+    EncodedMeasurement, EncodedSeries, Excerpt, Home, KnownSeries, LazyMeasurement, PartError,
+    Sample, SampledField, Samples, SeriesTags,
 };
 #[doc(hidden)]
 pub use encode::encode_converted_part;

@@ -28,6 +28,7 @@ pub enum Level {
 impl Level {
     /// How many of `owners` owners must store the write. [`Level::Any`] needs one, unless hints
     /// take its place.
+    #[doc(hidden)]
     #[must_use]
     pub const fn required(self, owners: usize) -> usize {
         match self {

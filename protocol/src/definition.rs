@@ -259,6 +259,7 @@ impl Definition {
     }
 }
 
+#[doc(hidden)]
 impl ClusterMap {
     /// The definition with this key. Only a node's map has definitions, so a client's map returns
     /// `None`.

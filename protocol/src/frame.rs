@@ -21,9 +21,9 @@ pub mod flags {
     /// More frames follow for this request id.
     pub const MORE: u8 = 0x01;
     /// Critical bits that this version understands.
-    pub const KNOWN_CRITICAL: u8 = MORE;
+    pub(crate) const KNOWN_CRITICAL: u8 = MORE;
     /// All critical bits.
-    pub const CRITICAL: u8 = 0x0f;
+    pub(crate) const CRITICAL: u8 = 0x0f;
 }
 
 /// Why some bytes could not be decoded as a frame, or a frame as a message.

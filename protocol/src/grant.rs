@@ -90,6 +90,7 @@ pub struct ClientGrants {
 
 impl ClientGrants {
     /// An entry that allows nothing.
+    #[doc(hidden)]
     #[must_use]
     pub fn nothing(client: &str) -> Self {
         Self { client: client.to_owned(), all: Access::NONE, databases: Vec::new() }
@@ -102,12 +103,14 @@ impl ClientGrants {
     }
 
     /// The access that was granted for this database by name.
+    #[doc(hidden)]
     #[must_use]
     pub fn single(&self, database: DatabaseId) -> Access {
         granted(&self.databases, database)
     }
 
     /// Sets the access to a database, replacing any earlier grant for it.
+    #[doc(hidden)]
     pub fn set(&mut self, database: DatabaseId, access: Access) {
         set_granted(&mut self.databases, database, access);
     }

@@ -32,7 +32,7 @@ pub const MOST_WEEKS: u64 = 13;
 pub const MARGIN: i64 = 60_000_000_000;
 /// The number of values that [`History`] aims to put into one group when it plans the groups of an
 /// import. That many values take some tens of MiB at most.
-pub const GROUP_VALUES: u64 = 8_000_000;
+pub(crate) const GROUP_VALUES: u64 = 8_000_000;
 /// The maximum number of series in an import for which [`History`] plans groups of several weeks.
 /// With more series, a longer group could reach a series limit that a group of one week would not.
 pub const MOST_SERIES: usize = 10_000;
@@ -101,17 +101,16 @@ impl Definition {
     }
 }
 
+#[doc(hidden)]
 impl ClusterMap {
     /// Whether a policy's groups grow to several weeks, or `None` if they never did. Only a node's
     /// map has this information.
-    #[doc(hidden)]
     #[must_use]
     pub fn growth(&self, policy: &Policy) -> Option<bool> {
         self.definition(&DefinitionKey::Growth(policy.id))?.growth_of(policy)
     }
 
     /// The policy with this id, if its groups grow to several weeks.
-    #[doc(hidden)]
     #[must_use]
     pub fn growing_policy(&self, id: PolicyId) -> Option<&Policy> {
         self.policies()

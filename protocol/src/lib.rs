@@ -1,3 +1,5 @@
+//! This crate serves only Quorate's own crates, and has no stable API.
+//!
 //! The messages and data formats that Quorate's clients and nodes exchange.
 //!
 //! Everything here is pure: no sockets, no clock, no randomness, no disk. Reading order:

@@ -220,6 +220,7 @@ pub fn parse_into(batch: &mut Batch, text: &[u8], options: Options) -> Outcome {
 }
 
 /// Limits on how much of a text is parsed into one batch.
+#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Portion {
     /// The maximum number of lines, not counting blank lines and comments.
@@ -242,6 +243,7 @@ impl Portion {
 /// Adds the points of the first lines of a text to a batch, and returns how many bytes it consumed.
 /// Call it repeatedly to split one text into batches of bounded size. Line numbers count from the
 /// beginning of `text`.
+#[doc(hidden)]
 pub fn parse_some(
     batch: &mut Batch,
     text: &[u8],

@@ -51,66 +51,85 @@ pub use wishes::{Draining, GroupCopies, Wish, Wishes};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMap {
     /// The index of the last metadata command that this map includes.
+    #[doc(hidden)]
     pub index: MetaIndex,
     /// The cluster's id, which is chosen at random at bootstrap.
+    #[doc(hidden)]
     pub cluster: ClusterId,
     /// The cluster's name, as in its certificates.
+    #[doc(hidden)]
     pub name: String,
     /// Members and former members.
+    #[doc(hidden)]
     pub nodes: Vec<Node>,
     /// The databases, ascending by id.
+    #[doc(hidden)]
     pub databases: Vec<Arc<Database>>,
     /// The next unused id for nodes, databases, policies, groups, shards and fields.
+    #[doc(hidden)]
     pub next: NextIds,
     /// The grants of each client. Only nodes hold them, so they are left out when the map is
     /// serialised.
+    #[doc(hidden)]
     #[serde(skip)]
     pub grants: Vec<Arc<ClientGrants>>,
     /// The live shards that are not whole (fully replicated), ascending by id. The list is usually
     /// empty. Only nodes hold it, because older clients could not decode it.
+    #[doc(hidden)]
     #[serde(skip)]
     pub not_whole: Vec<Arc<NotWhole>>,
     /// The tokens that gateways check HTTP requests against, ascending by name. Only nodes hold
     /// this list. A client requests the tokens that concern it separately.
+    #[doc(hidden)]
     #[serde(skip)]
     pub tokens: Vec<Arc<Token>>,
     /// The deletions of each database that has any, ascending by database. Only nodes hold them.
+    #[doc(hidden)]
     #[serde(skip)]
     pub deletions: Vec<Arc<Deletions>>,
     /// The shard moves in progress, ascending by shard. Only nodes hold them.
+    #[doc(hidden)]
     #[serde(skip)]
     pub moves: Vec<Arc<Move>>,
     /// The operators' requests, such as a drain, from which moves are planned. Only nodes hold
     /// them.
+    #[doc(hidden)]
     #[serde(skip)]
     pub wishes: Arc<Wishes>,
     /// The field lists of the policies that have their own, ascending by policy. They are sent
     /// separately from the map, and never to a minimal client.
+    #[doc(hidden)]
     #[serde(skip)]
     pub schemas: Vec<Arc<PolicySchema>>,
     /// Users, continuous queries and subscriptions, ascending by key. Only nodes hold this list.
     /// Clients request it separately.
+    #[doc(hidden)]
     #[serde(skip)]
     pub definitions: Vec<Arc<Definition>>,
     /// Which gateway runs the continuous queries and subscriptions, and how far it has got. Only
     /// nodes hold this. This field and `checkpoint` change without advancing `index`, so that
     /// clients who watch the map are not notified of every step.
+    #[doc(hidden)]
     #[serde(skip)]
     pub runs: Arc<Runs>,
     /// Whether the names of databases and policies may use
     /// [nearly any printable text](crate::name), instead of only `A-Z a-z 0-9 . _ -`. Only nodes
     /// hold this flag.
+    #[doc(hidden)]
     #[serde(skip)]
     pub allows_all_names: bool,
     /// The stored state of the continuous queries. Only nodes hold it.
+    #[doc(hidden)]
     #[serde(skip)]
     pub checkpoint: Arc<Checkpoint>,
     /// Whether measurements have the higher [limit of fields](crate::schema::MAX_FIELDS). Only
     /// nodes hold this flag.
+    #[doc(hidden)]
     #[serde(skip)]
     pub allows_many_fields: bool,
     /// Whether databases have the higher [limit of measurements](crate::schema::MAX_MEASUREMENTS).
     /// Only nodes hold this flag.
+    #[doc(hidden)]
     #[serde(skip)]
     pub allows_many_measurements: bool,
     /// The unused fields that are about to be garbage-collected. Only nodes hold them.
@@ -192,6 +211,7 @@ pub struct Database {
     /// The database's measurements and their fields, sorted by measurement name. If a field has
     /// different ids or types in different policies, this list has the first that it was given.
     /// [`ClusterMap::schema`] returns the fields of one policy.
+    #[doc(hidden)]
     pub measurements: Vec<Arc<Measurement>>,
 }
 
@@ -209,9 +229,11 @@ pub struct Policy {
     /// The replication factor: how many copies each shard should have.
     pub replication: u32,
     /// Live groups, sorted by start.
+    #[doc(hidden)]
     pub groups: Vec<Arc<Group>>,
     /// Recently deleted groups, oldest first. This list is only for operators to read. The code
     /// treats a shard as deleted whenever its id has been assigned and no live group has it.
+    #[doc(hidden)]
     pub deleted: Vec<Tombstone>,
 }
 
@@ -339,18 +361,21 @@ pub struct ShardPlace<'a> {
 
 impl ClusterMap {
     /// The node with this id, member or not.
+    #[doc(hidden)]
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         find(&self.nodes, |node| node.id, id)
     }
 
     /// The members, voting or not, in order of id.
+    #[doc(hidden)]
     pub fn active_nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().filter(|node| node.is_member())
     }
 
     /// The current member with this name. Replaced nodes keep their names too, but are ignored
     /// here.
+    #[doc(hidden)]
     #[must_use]
     pub fn member_named(&self, name: &str) -> Option<&Node> {
         self.active_nodes().find(|node| node.name == name)
@@ -366,6 +391,7 @@ impl ClusterMap {
 
     /// Finds a node from the name or id that a user typed. A current member of that name comes
     /// first, then a former member, then the node with that id.
+    #[doc(hidden)]
     #[must_use]
     pub fn node_named(&self, text: &str) -> Option<&Node> {
         let by_name = || self.nodes.iter().find(|node| node.name == text);
@@ -375,6 +401,7 @@ impl ClusterMap {
 
     /// The grants that limit a client: its own, or else the default grants for all other clients.
     /// `None` means that only its certificate limits it.
+    #[doc(hidden)]
     #[must_use]
     pub fn limits(&self, client: &str) -> Option<&Arc<ClientGrants>> {
         self.grants_of(client).or_else(|| self.grants_of(OTHERS))
@@ -382,6 +409,7 @@ impl ClusterMap {
 
     /// The grants that are stored under exactly this client name, without falling back to the
     /// default.
+    #[doc(hidden)]
     #[must_use]
     pub fn grants_of(&self, client: &str) -> Option<&Arc<ClientGrants>> {
         let find = |known: &Arc<ClientGrants>| known.client.as_str().cmp(client);
@@ -395,17 +423,20 @@ impl ClusterMap {
     }
 
     /// The database with this id.
+    #[doc(hidden)]
     #[must_use]
     pub fn database(&self, id: DatabaseId) -> Option<&Database> {
         find(&self.databases, |database| database.id, id).map(AsRef::as_ref)
     }
 
     /// Mutable access to the database with this id. It is copied first if another map shares it.
+    #[doc(hidden)]
     pub fn database_mut(&mut self, id: DatabaseId) -> Option<&mut Database> {
         find_mut(&mut self.databases, |database| database.id, id)
     }
 
     /// Mutable access to the policy with this id. It is copied first if another map shares it.
+    #[doc(hidden)]
     pub fn policy_mut(&mut self, id: PolicyId) -> Option<&mut Policy> {
         let mut databases = self.databases.iter_mut();
         let database = databases.find(|database| database.policy(id).is_some())?;
@@ -414,6 +445,7 @@ impl ClusterMap {
 
     /// The live group with this id, together with its policy. Takes time linear in the number of
     /// groups.
+    #[doc(hidden)]
     #[must_use]
     pub fn group(&self, id: GroupId) -> Option<(&Policy, &Group)> {
         self.policies().find_map(|policy| {
@@ -423,11 +455,13 @@ impl ClusterMap {
     }
 
     /// Every policy of every database.
+    #[doc(hidden)]
     pub fn policies(&self) -> impl Iterator<Item = &Policy> {
         self.databases.iter().flat_map(|database| &database.policies).map(AsRef::as_ref)
     }
 
     /// Every live shard with its database, policy and group, in no particular order.
+    #[doc(hidden)]
     pub fn shards(&self) -> impl Iterator<Item = ShardPlace<'_>> {
         self.databases.iter().flat_map(|database| {
             database.policies.iter().flat_map(move |policy| {
@@ -445,6 +479,7 @@ impl ClusterMap {
 
     /// Finds a live shard with its database, policy and group. This is linear in the number of
     /// shards, so cache the result if it is needed often.
+    #[doc(hidden)]
     #[must_use]
     pub fn shard(&self, id: ShardId) -> Option<ShardPlace<'_>> {
         self.shards().find(|place| place.shard.id == id)
@@ -464,6 +499,7 @@ impl Database {
 
     /// The policy with this name, or the default policy, as its `Arc`. Successive maps share this
     /// `Arc` for as long as the policy and its groups are unchanged.
+    #[doc(hidden)]
     #[must_use]
     pub fn shared_policy(&self, name: Option<&str>) -> Option<&Arc<Policy>> {
         let id = self.policy_named(name)?.id;
@@ -471,23 +507,27 @@ impl Database {
     }
 
     /// The policy with this id.
+    #[doc(hidden)]
     #[must_use]
     pub fn policy(&self, id: PolicyId) -> Option<&Policy> {
         find(&self.policies, |policy| policy.id, id).map(AsRef::as_ref)
     }
 
     /// Mutable access to the policy with this id. It is copied first if another map shares it.
+    #[doc(hidden)]
     pub fn policy_mut(&mut self, id: PolicyId) -> Option<&mut Policy> {
         find_mut(&mut self.policies, |policy| policy.id, id)
     }
 
     /// The measurement with this unescaped name.
+    #[doc(hidden)]
     #[must_use]
     pub fn measurement(&self, name: &[u8]) -> Option<&Measurement> {
         self.schema().measurement(name)
     }
 
     /// The field with these unescaped names.
+    #[doc(hidden)]
     #[must_use]
     pub fn field(&self, measurement: &[u8], field: &[u8]) -> Option<&Field> {
         self.measurement(measurement)?.field(field)
@@ -495,7 +535,7 @@ impl Database {
 
     /// Removes fields from the measurement with this unescaped name. Also removes the measurement
     /// if it has no fields left.
-    pub fn remove_fields(&mut self, measurement: &[u8], fields: &[FieldId]) {
+    pub(crate) fn remove_fields(&mut self, measurement: &[u8], fields: &[FieldId]) {
         schemas::remove_fields(&mut self.measurements, measurement, fields);
     }
 }
@@ -509,6 +549,7 @@ impl Measurement {
     }
 }
 
+#[doc(hidden)]
 impl Policy {
     /// The live group that contains `time`.
     #[must_use]
@@ -528,7 +569,6 @@ impl Policy {
     /// Shortens the time range `[start, end)` of a new group so that it overlaps no live group. The
     /// result lies in the gap between groups that contains `time`, so `time` must not be in a live
     /// group.
-    #[doc(hidden)]
     #[must_use]
     pub fn clip_to_gap(&self, time: i64, (start, end): (i64, i64)) -> (i64, i64) {
         let behind = self.groups.partition_point(|group| group.start <= time);

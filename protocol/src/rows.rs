@@ -80,6 +80,7 @@ impl Rows {
     }
 
     /// The column of a field.
+    #[doc(hidden)]
     #[must_use]
     pub fn column(&self, field: FieldId) -> Option<&Column> {
         self.columns.iter().find(|column| column.field == field)
@@ -92,6 +93,7 @@ impl Rows {
     }
 
     /// Roughly how much memory the rows take, in bytes.
+    #[doc(hidden)]
     #[must_use]
     pub fn approximate_bytes(&self) -> usize {
         let strings = |column: &Column| match &column.values {
@@ -105,6 +107,7 @@ impl Rows {
 
     /// Merges several sets of rows of one series, and resolves conflicts by last write wins. The
     /// result does not depend on the order of the inputs, on duplicates, or on earlier merges.
+    #[doc(hidden)]
     #[must_use]
     pub fn merge(parts: Vec<Self>) -> Self {
         merge::merge(parts)
@@ -114,6 +117,7 @@ impl Rows {
     /// consecutive time ranges to bound memory. Every row of a result has a slot for every field,
     /// so merging inputs with different fields all at once could take far more memory than the
     /// inputs do. If the result is small enough, the iterator yields it in one step.
+    #[doc(hidden)]
     pub fn merge_in_steps(mut parts: Vec<Self>) -> impl DoubleEndedIterator<Item = Self> {
         let cuts = merge::cuts(&parts);
         (0..=cuts.len()).map(move |step| {
@@ -131,12 +135,14 @@ impl Rows {
 
     /// Reduces the rows to one per time, as queries show them. Each has the winning value of every
     /// field, and the highest version among those values. The result must not be merged again.
+    #[doc(hidden)]
     #[must_use]
     pub fn collapse(self) -> Self {
         merge::collapse(self)
     }
 
     /// The rows with `from <= time < to`.
+    #[doc(hidden)]
     #[must_use]
     pub fn slice(&self, from: i64, to: i64) -> Self {
         let start = self.times.partition_point(|time| *time < from);
@@ -145,18 +151,21 @@ impl Rows {
     }
 
     /// Copies the rows at these positions, which must be in bounds.
+    #[doc(hidden)]
     #[must_use]
     pub fn range(&self, range: Range<usize>) -> Self {
         self.borrowed().copy(range)
     }
 
     /// These rows, borrowed.
+    #[doc(hidden)]
     #[must_use]
     pub fn borrowed(&self) -> RowsRef<'_> {
         RowsRef { times: &self.times, versions: &self.versions, columns: &self.columns }
     }
 
     /// The rows whose flag is set. There is one flag for each row.
+    #[doc(hidden)]
     #[must_use]
     pub fn filter(&self, flags: &[bool]) -> Self {
         let mut end = 0;
@@ -171,6 +180,7 @@ impl Rows {
     }
 
     /// Keeps only these fields, and only the rows that have one of them.
+    #[doc(hidden)]
     #[must_use]
     pub fn select(&self, fields: &[FieldId]) -> Self {
         let mut fields = fields.to_vec();
@@ -204,6 +214,7 @@ impl Rows {
     }
 
     /// Appends the rows as a self-contained, checksummed block (`RowBlock` in `SPEC.md`).
+    #[doc(hidden)]
     pub fn encode(&self, out: &mut Vec<u8>) {
         block::encode(self, out);
     }
@@ -212,6 +223,7 @@ impl Rows {
     ///
     /// # Errors
     /// The block is damaged, or breaks a rule of the format or of this type.
+    #[doc(hidden)]
     pub fn decode(block: &[u8]) -> Result<Self, BlockError> {
         block::decode(block)
     }

@@ -54,6 +54,7 @@ pub enum FieldType {
 
 impl FieldType {
     /// The type with this discriminant, if there is one.
+    #[doc(hidden)]
     #[must_use]
     pub const fn from_u8(value: u8) -> Option<Self> {
         Some(match value {

@@ -83,6 +83,7 @@ impl ClusterMap {
     /// Checks whether the cluster `successor` was recovered from this one by a node that is no
     /// longer a member, and returns that node if so. Such a node can only have used an outdated
     /// data directory, so neither nodes nor clients switch to that cluster.
+    #[doc(hidden)]
     #[must_use]
     pub fn former_founder(&self, successor: ClusterId) -> Option<&Node> {
         if self.cluster.kin(successor) != Kin::Successor {

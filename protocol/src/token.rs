@@ -68,6 +68,7 @@ impl Token {
     /// The [lock](LOCK), a placeholder token without a secret that keeps gateways requiring
     /// authentication. It has read access only because nodes refuse to create a token without any
     /// right.
+    #[doc(hidden)]
     #[must_use]
     pub fn lock() -> Self {
         let name = LOCK.to_owned();
@@ -77,6 +78,7 @@ impl Token {
 
     /// Whether this is the [lock](LOCK), the placeholder token without a secret that keeps gateways
     /// requiring authentication after all real tokens are revoked.
+    #[doc(hidden)]
     #[must_use]
     pub fn is_lock(&self) -> bool {
         self.hash == LOCK_HASH
@@ -89,12 +91,14 @@ impl Token {
     }
 
     /// Sets the token's additional access to one database, replacing any earlier grant for it.
+    #[doc(hidden)]
     pub fn set(&mut self, database: DatabaseId, access: Access) {
         set_granted(&mut self.databases, database, access);
     }
 
     /// This token with its rights reduced to those that a client has itself, through its
     /// certificate's `roles` and its grants in `limits`. Returns `None` if no right is left.
+    #[doc(hidden)]
     #[must_use]
     pub fn within(&self, roles: Access, limits: Option<&ClientGrants>) -> Option<Self> {
         let all = self.all.and(roles).and(limits.map_or(Access::ALL, |limits| limits.all));

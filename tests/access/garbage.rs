@@ -119,7 +119,7 @@ fn garbage_closes_its_own_connection_and_nothing_else() {
         // What is a frame, but no body of its op, costs an answer and not the connection.
         let connection = connect(&mut cluster, &endpoint).await;
         let (mut send, recv) = connection.open_bi().await.unwrap();
-        let mut reader = quorate_client::lane::framed::FrameReader::new(recv);
+        let mut reader = quorate_client::transport::lane::framed::FrameReader::new(recv);
         send.write_all(&hello()).await.unwrap();
         reader.next().await.unwrap().unwrap();
         let mut malformed = Frame::new(3, &Status {}, bytes::Bytes::new()).unwrap();
@@ -172,7 +172,7 @@ fn a_damaged_batch_is_refused_and_not_stored() {
             let reply = connection.request(&request, damaged.into(), deadline).await;
             let error = match reply {
                 Ok((written, _)) => written.copy.unwrap().error,
-                Err(quorate_client::connection::RequestError::Failure(failure)) => {
+                Err(quorate_client::transport::connection::RequestError::Failure(failure)) => {
                     Some(failure.code)
                 }
                 Err(other) => panic!("{other}"),
@@ -224,7 +224,7 @@ fn a_hint_for_a_node_that_does_not_own_the_shard_is_refused() {
         let request = Write { hint_for: vec![owners[0]; 3], ..request };
         let deadline = tokio::time::Instant::now() + Duration::from_secs(5);
         match connection.request(&request, bytes, deadline).await {
-            Err(quorate_client::connection::RequestError::Failure(failure)) => {
+            Err(quorate_client::transport::connection::RequestError::Failure(failure)) => {
                 assert_eq!(failure.code, Code::Malformed);
             }
             other => panic!("{other:?}"),

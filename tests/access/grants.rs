@@ -7,8 +7,9 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_certs::{Authority, Config, Existing, Role, Roles, UnixTime};
 use quorate_client::{
-    Client, ClientConfig, WriteOptions,
-    connection::{Connection, ReplyStream},
+    Client, WriteOptions,
+    config::ClientConfig,
+    transport::connection::{Connection, ReplyStream},
 };
 use quorate_protocol::{
     batch::PartHeader,
@@ -172,8 +173,8 @@ fn nothing_that_is_not_granted_is_done_on_any_node_whatever_the_certificate_says
     simulated(async {
         let (mut cluster, admin, _ledger) = two_databases(301).await;
         let before = exports(&admin, "theirs", &ALL).await;
-        admin.change(grant("app", "mine", Access::ALL)).await.unwrap();
-        admin.change(grant("half", "mine", Access::READ)).await.unwrap();
+        admin.admin().change_metadata(grant("app", "mine", Access::ALL)).await.unwrap();
+        admin.admin().change_metadata(grant("half", "mine", Access::READ)).await.unwrap();
         everywhere(&mut cluster, &admin).await;
 
         let both = [Role::Write, Role::Read];
@@ -253,7 +254,7 @@ fn neither_a_map_nor_a_refusal_describes_a_database_that_is_not_granted() {
             ql(&admin, &create).await;
         }
         wait_until("the lists of fields", async || admin.map().schemas.len() == 4).await;
-        admin.change(grant("app", "mine", Access::ALL)).await.unwrap();
+        admin.admin().change_metadata(grant("app", "mine", Access::ALL)).await.unwrap();
         everywhere(&mut cluster, &admin).await;
         let app = Somebody::new(&mut cluster, &admin, "app", &[Role::Read]);
         let connection = app.raw.connect(&app.map, ALL[0]).await;
@@ -302,7 +303,7 @@ fn a_client_sees_the_databases_it_may_use_and_hears_of_grants_at_once() {
         let mut told = followed(&connection, past.map.index, &shards).await;
         assert_eq!(told.next().await.unwrap().unwrap().0.ended, None);
 
-        admin.change(grant("app", "mine", Access::ALL)).await.unwrap();
+        admin.admin().change_metadata(grant("app", "mine", Access::ALL)).await.unwrap();
         sees(&["mine"]).await;
         assert_eq!(names(&admin), ["mine", "theirs"]);
         // What was followed is not told any more.
@@ -312,7 +313,11 @@ fn a_client_sees_the_databases_it_may_use_and_hears_of_grants_at_once() {
         assert_eq!(end.ended, Some(Code::Unauthorised));
         // Neither are databases that are made, changed and dropped.
         create_database(&admin, "new", 1).await;
-        admin.change(Change::DropDatabase { name: "theirs".to_owned() }).await.unwrap();
+        admin
+            .admin()
+            .change_metadata(Change::DropDatabase { name: "theirs".to_owned() })
+            .await
+            .unwrap();
         create_database(&admin, "theirs", 1).await;
         let ledger = Ledger::new();
         let options = WriteOptions::default();
@@ -325,23 +330,27 @@ fn a_client_sees_the_databases_it_may_use_and_hears_of_grants_at_once() {
         assert_eq!(error.code(), Code::DatabaseNotFound, "{error}");
         sees(&["mine"]).await;
         // Only what holds for it is told.
-        admin.change(grant("eve", "theirs", Access::ALL)).await.unwrap();
-        let told = app.grants(TIME_LIMIT).await.unwrap();
+        admin.admin().change_metadata(grant("eve", "theirs", Access::ALL)).await.unwrap();
+        let told = app.admin().grants(TIME_LIMIT).await.unwrap();
         assert_eq!(told.iter().map(|grants| &grants.client[..]).collect::<Vec<_>>(), ["app"]);
-        assert_eq!(admin.grants(TIME_LIMIT).await.unwrap().len(), 2);
+        assert_eq!(admin.admin().grants(TIME_LIMIT).await.unwrap().len(), 2);
         assert!(app.map().grants.is_empty() && admin.map().grants.is_empty());
 
-        admin.change(grant("app", "theirs", Access::READ)).await.unwrap();
+        admin.admin().change_metadata(grant("app", "theirs", Access::READ)).await.unwrap();
         sees(&["mine", "theirs"]).await;
         let error = write(&app, "theirs", &[sample(0, 1)], &options, &ledger).await.unwrap_err();
         assert_eq!(error.code(), Code::Unauthorised, "{error}");
         assert!(error.to_string().contains("`quorate grant app DATABASE --role write`"), "{error}");
-        admin.change(revoke("app", GrantScope::Everything)).await.unwrap();
+        admin.admin().change_metadata(revoke("app", GrantScope::Everything)).await.unwrap();
         sees(&[]).await;
-        admin.change(Change::ForgetGrants { client: "app".to_owned() }).await.unwrap();
+        admin
+            .admin()
+            .change_metadata(Change::ForgetGrants { client: "app".to_owned() })
+            .await
+            .unwrap();
         sees(&["mine", "new", "theirs"]).await;
         // Whoever is in no entry is held against the common one.
-        admin.change(revoke(OTHERS, GrantScope::Everything)).await.unwrap();
+        admin.admin().change_metadata(revoke(OTHERS, GrantScope::Everything)).await.unwrap();
         sees(&[]).await;
         app.close().await;
         cluster.finish().await;
@@ -352,8 +361,8 @@ fn a_client_sees_the_databases_it_may_use_and_hears_of_grants_at_once() {
 fn a_client_that_goes_on_as_somebody_else_sees_what_that_one_may() {
     simulated(async {
         let (mut cluster, admin, ledger) = two_databases(304).await;
-        admin.change(grant("app", "mine", Access::ALL)).await.unwrap();
-        admin.change(grant("guest", "theirs", Access::ALL)).await.unwrap();
+        admin.admin().change_metadata(grant("app", "mine", Access::ALL)).await.unwrap();
+        admin.admin().change_metadata(grant("guest", "theirs", Access::ALL)).await.unwrap();
         let made = |cluster: &Cluster, name: &str| {
             let ca = cluster.authority();
             ca.issue_client_in_memory(name, Roles::default(), UnixTime::now()).unwrap()
@@ -389,7 +398,7 @@ fn a_client_that_goes_on_as_somebody_else_sees_what_that_one_may() {
 fn grants_outlive_restarts_and_come_to_new_nodes() {
     simulated(async {
         let (mut cluster, admin, _ledger) = two_databases(303).await;
-        admin.change(grant("app", "mine", Access::ALL)).await.unwrap();
+        admin.admin().change_metadata(grant("app", "mine", Access::ALL)).await.unwrap();
         everywhere(&mut cluster, &admin).await;
         let app = Somebody::new(&mut cluster, &admin, "app", &[Role::Write, Role::Read]);
 
@@ -497,5 +506,44 @@ fn the_commands_say_what_holds_afterwards() {
         let (said, _) = admin(&["grant", "app", "--by-certificate"], 0).await;
         assert!(said.contains("granted to '*'"), "{said}");
         cluster.terminate(node).await;
+    });
+}
+
+#[test]
+fn an_admin_grants_and_revokes_with_the_client_library() {
+    simulated(async {
+        let (mut cluster, admin, _ledger) = two_databases(311).await;
+        let made =
+            cluster.authority().issue_client_in_memory("app", Roles::default(), UnixTime::now());
+        let app = cluster.client_as(made.unwrap(), ClientConfig::default()).await.unwrap();
+        let rights = async || {
+            let grants = admin.admin().grants(TIME_LIMIT).await.unwrap();
+            let entry = grants.iter().find(|grants| grants.client == "app")?;
+            let map = admin.map();
+            Some(["mine", "theirs"].map(|name| entry.access(map.database_named(name).unwrap().id)))
+        };
+        let mine = || GrantScope::Database("mine".to_owned());
+
+        admin.admin().grant("app", Some("mine"), Access::ALL).await.unwrap();
+        assert_eq!(rights().await, Some([Access::ALL, Access::NONE]));
+        admin.admin().revoke("app", mine(), Access::WRITE).await.unwrap();
+        assert_eq!(rights().await, Some([Access::READ, Access::NONE]));
+        admin.admin().grant("app", None, Access::WRITE).await.unwrap();
+        assert_eq!(rights().await, Some([Access::ALL, Access::WRITE]));
+
+        let kept = admin.admin().revoke("app", mine(), Access::WRITE).await.unwrap_err();
+        assert_eq!(kept.code(), Code::Invalid, "{kept}");
+        let missing = admin.admin().grant("app", Some("none"), Access::READ).await.unwrap_err();
+        assert_eq!(missing.code(), Code::DatabaseNotFound, "{missing}");
+        let own = app.admin().grant("app", None, Access::ALL).await.unwrap_err();
+        assert_eq!(own.code(), Code::Unauthorised, "{own}");
+
+        admin.admin().revoke("app", GrantScope::Everything, Access::ALL).await.unwrap();
+        assert_eq!(rights().await, Some([Access::NONE; 2]));
+        admin.admin().forget_grants("app").await.unwrap();
+        assert_eq!(rights().await, None);
+
+        app.close().await;
+        cluster.finish().await;
     });
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_certs::{Role, UnixTime};
-use quorate_client::ClientConfig;
+use quorate_client::config::ClientConfig;
 use quorate_protocol::{change::Change, grant::Access, message::ReportLoss};
 use quorate_tests::harness::{
     cluster::Cluster, limit::simulated, observe::create_database, ql::notices,

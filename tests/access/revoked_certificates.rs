@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_certs::{Credentials, Identity, Roles, Serial, UnixTime, describe, forge::Forgery};
-use quorate_client::{Client, ClientConfig, admin::Access};
+use quorate_client::{Client, admin::Access, config::ClientConfig};
 use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,

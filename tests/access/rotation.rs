@@ -11,7 +11,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, ClientConfig, WriteOptions, config::CertificatesConfig};
+use quorate_client::{
+    Client, WriteOptions,
+    config::{CertificatesConfig, ClientConfig},
+};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     history::Ledger,
@@ -120,8 +123,9 @@ fn the_ca_and_all_certificates_change_under_load_and_no_write_fails() {
         let early = certs(&cluster, &["rollover", "--finish"]).await;
         assert_eq!(early.code, Some(1));
         assert!(early.stderr.contains("still needed by n1, n2, n3, tester"), "{}", early.stderr);
-        let connections =
-            || -> BTreeSet<u64> { client.traffic().iter().map(|node| node.connection).collect() };
+        let connections = || -> BTreeSet<u64> {
+            client.admin().traffic().iter().map(|node| node.connection).collect()
+        };
         let before = connections();
         certs_taken(&cluster, &["renew", "--all"]).await;
         wait_for("connections with new certificates", TIME_LIMIT, async || {

@@ -6,7 +6,10 @@ use bytes::Bytes;
 use quorate_backup::{BackupOptions, Restore, RestoreOptions};
 use quorate_certs::{Credentials, Role, UnixTime};
 use quorate_client::{
-    Access, Client, ClientConfig, Token, TokenRights, connection::Connection, token_hash,
+    Client,
+    admin::{Access, Token, TokenRights, token_hash},
+    config::ClientConfig,
+    transport::connection::Connection,
 };
 use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_protocol::{
@@ -75,18 +78,18 @@ async fn two_databases(seed: u64) -> (Cluster, Client) {
 fn every_node_tells_of_a_token_what_the_asking_client_may_do_itself() {
     simulated(async {
         let (mut cluster, admin) = two_databases(311).await;
-        assert!(admin.tokens(TIME_LIMIT).await.unwrap().is_empty());
-        let secret = admin.create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
-        admin.create_token("dash", &only("theirs", Access::ALL)).await.unwrap();
+        assert!(admin.admin().tokens(TIME_LIMIT).await.unwrap().is_empty());
+        let secret = admin.admin().create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
+        admin.admin().create_token("dash", &only("theirs", Access::ALL)).await.unwrap();
 
         let limit = Change::Grant {
             client: "gate".to_owned(),
             database: Some("mine".to_owned()),
             access: Access::ALL,
         };
-        admin.change(limit).await.unwrap();
+        admin.admin().change_metadata(limit).await.unwrap();
 
-        let all = admin.tokens(TIME_LIMIT).await.unwrap();
+        let all = admin.admin().tokens(TIME_LIMIT).await.unwrap();
         assert_eq!(names(&all), ["dash", "tel"]);
         assert_eq!(all[1].hash, token_hash(secret.reveal()));
         let index = admin.map().index;
@@ -120,7 +123,7 @@ fn every_node_tells_of_a_token_what_the_asking_client_may_do_itself() {
 fn a_list_is_told_again_only_if_it_has_changed() {
     simulated(async {
         let (mut cluster, admin) = two_databases(312).await;
-        admin.create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
+        admin.admin().create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
         let gate = credentials(&cluster, "gate", Role::Write);
         let raw = Raw::new(cluster.client_env(), gate);
         let connection = raw.connect(&admin.map(), NodeId(2)).await;
@@ -131,21 +134,25 @@ fn a_list_is_told_again_only_if_it_has_changed() {
 
         // Something else has changed, also a token that does not concern it.
         create_database(&admin, "new", 1).await;
-        admin.create_token("dash", &only("new", Access::READ)).await.unwrap();
+        admin.admin().create_token("dash", &only("new", Access::READ)).await.unwrap();
         let (same, list) = told(&connection, admin.map().index, first.edition).await;
         assert_eq!((same.edition, list), (first.edition, None));
 
         // A database that is dropped is in no token, and does not come back with its name.
-        admin.change(Change::DropDatabase { name: "mine".to_owned() }).await.unwrap();
+        admin
+            .admin()
+            .change_metadata(Change::DropDatabase { name: "mine".to_owned() })
+            .await
+            .unwrap();
         create_database(&admin, "mine", 1).await;
         let (dropped, list) = told(&connection, admin.map().index, first.edition).await;
         assert_eq!((dropped.any, list), (true, Some(vec![])));
-        let all = admin.tokens(TIME_LIMIT).await.unwrap();
+        let all = admin.admin().tokens(TIME_LIMIT).await.unwrap();
         assert_eq!(names(&all), ["dash", "tel"]);
         assert!(all[1].databases.is_empty() && all[1].all.is_none(), "{:?}", all[1]);
 
         for name in ["dash", "tel"] {
-            admin.revoke_token(name).await.unwrap();
+            admin.admin().revoke_token(name).await.unwrap();
         }
         assert!(told(&connection, admin.map().index, 0).await.0.any);
         cluster.finish().await;
@@ -170,8 +177,9 @@ fn a_cluster_that_has_had_a_token_stays_closed_until_it_is_opened() {
     simulated(async {
         let (mut cluster, admin) = two_databases(315).await;
         // Released clients send the revocation and nothing else.
-        let revoke =
-            async |name: &str| admin.change(Change::RevokeToken { name: name.into() }).await;
+        let revoke = async |name: &str| {
+            admin.admin().change_metadata(Change::RevokeToken { name: name.into() }).await
+        };
 
         assert_eq!(revoke("mistyped").await.unwrap_err().code(), Code::Invalid);
         admin.admin().open_gateways().await.unwrap();
@@ -179,7 +187,7 @@ fn a_cluster_that_has_had_a_token_stays_closed_until_it_is_opened() {
 
         for _ in 0..2 {
             for name in ["a", "b"] {
-                admin.create_token(name, &only("mine", Access::WRITE)).await.unwrap();
+                admin.admin().create_token(name, &only("mine", Access::WRITE)).await.unwrap();
             }
             assert_eq!(admin.admin().open_gateways().await.unwrap_err().code(), Code::Invalid);
             let (a, b) = tokio::join!(revoke("a"), revoke("b"));
@@ -194,7 +202,7 @@ fn a_cluster_that_has_had_a_token_stays_closed_until_it_is_opened() {
             assert_eq!(closed(&mut cluster, &admin).await, [(false, 0); 3]);
         }
 
-        let reserved = admin.create_token(LOCK, &only("mine", Access::WRITE)).await;
+        let reserved = admin.admin().create_token(LOCK, &only("mine", Access::WRITE)).await;
         assert_eq!(reserved.map(drop).unwrap_err().code(), Code::Invalid);
         cluster.finish().await;
     });
@@ -205,8 +213,8 @@ fn a_restored_cluster_is_closed_if_its_snapshot_was() {
     simulated(async {
         let (old, admin) = two_databases(316).await;
         let dir = tempfile::TempDir::new().unwrap();
-        admin.create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
-        admin.revoke_token("tel").await.unwrap();
+        admin.admin().create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
+        admin.admin().revoke_token("tel").await.unwrap();
         // After the second backup, the newest snapshot has no trace of a token, like one of an
         // earlier release.
         for (seed, snapshot, is_closed) in [(317, 1, true), (318, 1, true), (319, 3, false)] {
@@ -230,17 +238,18 @@ fn only_admins_make_and_revoke_tokens() {
         let app = credentials(&cluster, "app", Role::Write);
         let app = cluster.client_as(app, ClientConfig::default()).await.unwrap();
         let refused = |result: Result<(), quorate_client::Error>| result.unwrap_err().code();
-        let made = app.create_token("tel", &only("mine", Access::WRITE)).await.map(drop);
+        let made = app.admin().create_token("tel", &only("mine", Access::WRITE)).await.map(drop);
         assert_eq!(refused(made), Code::Unauthorised);
-        admin.create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
-        assert_eq!(refused(app.revoke_token("tel").await), Code::Unauthorised);
+        admin.admin().create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
+        assert_eq!(refused(app.admin().revoke_token("tel").await), Code::Unauthorised);
         // What makes no sense changes nothing.
-        let again = admin.create_token("tel", &only("mine", Access::WRITE)).await.map(drop);
+        let again = admin.admin().create_token("tel", &only("mine", Access::WRITE)).await.map(drop);
         assert_eq!(refused(again), Code::AlreadyExists);
-        let nowhere = admin.create_token("new", &only("none", Access::WRITE)).await.map(drop);
+        let nowhere =
+            admin.admin().create_token("new", &only("none", Access::WRITE)).await.map(drop);
         assert_eq!(refused(nowhere), Code::DatabaseNotFound);
-        assert_eq!(refused(admin.revoke_token("tell").await), Code::Invalid);
-        assert_eq!(names(&admin.tokens(TIME_LIMIT).await.unwrap()), ["tel"]);
+        assert_eq!(refused(admin.admin().revoke_token("tell").await), Code::Invalid);
+        assert_eq!(names(&admin.admin().tokens(TIME_LIMIT).await.unwrap()), ["tel"]);
         app.close().await;
         cluster.finish().await;
     });
@@ -251,7 +260,7 @@ fn all_nodes_keep_the_tokens_and_one_that_joins_gets_them() {
     simulated(async {
         let (mut cluster, admin) = two_databases(314).await;
         let last = NodeId(3);
-        admin.create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
+        admin.admin().create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
 
         for node in ALL {
             cluster.stop(node).await;
@@ -302,7 +311,7 @@ fn a_gateway_with_an_ordinary_certificate_goes_by_the_tokens_that_there_are() {
 
         let gate = credentials(&cluster, "gate", Role::Write);
         let gate = cluster.client_as(gate, ClientConfig::default()).await.unwrap();
-        let here = SocketAddr::from(([127, 0, 0, 1], 0));
+        let here = SocketAddr::from(([127, 0, 0, 1], 0)).into();
         let gateway = Gateway::start(gate.clone(), here, GatewayConfig::default()).await.unwrap();
         let addr = gateway.addr();
 
@@ -315,30 +324,39 @@ fn a_gateway_with_an_ordinary_certificate_goes_by_the_tokens_that_there_are() {
         };
 
         assert_eq!(write(addr, "mine", None).await, 204, "nobody has a token");
-        let tel = admin.create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
+        let tel = admin.admin().create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
         soon("mine", None, 401).await;
         assert_eq!(write(addr, "mine", Some("quorate_0")).await, 401);
         assert_eq!(write(addr, "mine", Some(tel.reveal())).await, 204);
         assert_eq!(write(addr, "theirs", Some(tel.reveal())).await, 403);
 
-        let other = admin.create_token("other", &only("theirs", Access::WRITE)).await.unwrap();
+        let other =
+            admin.admin().create_token("other", &only("theirs", Access::WRITE)).await.unwrap();
         soon("theirs", Some(other.reveal()), 204).await;
-        admin.revoke_token("tel").await.unwrap();
+        admin.admin().revoke_token("tel").await.unwrap();
         soon("mine", Some(tel.reveal()), 401).await;
         assert_eq!(write(addr, "theirs", Some(other.reveal())).await, 204);
 
         // The gateway learns no more of tokens than it may do itself.
         let client = "gate".to_owned();
         let scope = GrantScope::Everything;
-        admin.change(Change::Revoke { client, scope, access: Access::ALL }).await.unwrap();
+        admin
+            .admin()
+            .change_metadata(Change::Revoke { client, scope, access: Access::ALL })
+            .await
+            .unwrap();
         soon("theirs", Some(other.reveal()), 401).await;
 
         let client = "gate".to_owned();
-        admin.change(Change::Grant { client, database: None, access: Access::ALL }).await.unwrap();
+        admin
+            .admin()
+            .change_metadata(Change::Grant { client, database: None, access: Access::ALL })
+            .await
+            .unwrap();
         soon("theirs", Some(other.reveal()), 204).await;
 
         // The secret of the last token is refused like any other, and so is a sender without one.
-        admin.revoke_token("other").await.unwrap();
+        admin.admin().revoke_token("other").await.unwrap();
         soon("theirs", Some(other.reveal()), 401).await;
         assert_eq!(write(addr, "mine", None).await, 401);
         admin.admin().open_gateways().await.unwrap();

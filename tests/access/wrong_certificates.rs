@@ -4,7 +4,7 @@
 use std::{ffi::OsString, path::Path, time::Duration};
 
 use quorate_certs::{Authority, Config, Existing, Roles, UnixTime};
-use quorate_client::{ClientConfig, WriteOptions};
+use quorate_client::{WriteOptions, config::ClientConfig};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     cluster::{Cluster, NAME},

@@ -121,8 +121,10 @@ fn a_point_of_thousands_of_writes_is_repaired_exported_backed_up_and_restored() 
         wait_until("a refill", async || own().await.is_ok_and(|own| own == all)).await;
         wait_until("comparisons", async || compared(&client).await.is_ok()).await;
 
-        let mut stored =
-            client.stored_rows(newest_shard(&client), i64::MIN..i64::MAX).unwrap().in_bundles();
+        let mut stored = client
+            .stored_rows(newest_shard(&client), i64::MIN..i64::MAX, Level::Quorum)
+            .unwrap()
+            .in_bundles();
         while let Some((_, rows)) = stored.next().await.unwrap() {
             assert!(rows.len() * rows.columns.len() < 2 << 20);
         }

@@ -77,8 +77,8 @@ impl Scene {
     }
 
     async fn begin(&self) -> Restore {
-        let source = &self.metadata.databases[0];
-        self.client.admin().begin_restore(&self.metadata, source, "copy", 7).await.unwrap()
+        let sources = [(self.metadata.databases[0].as_ref(), "copy", 7)];
+        self.client.admin().begin_restores(&self.metadata, &sources).await.unwrap().remove(0)
     }
 
     /// Returns whether the shard wanted the file.
@@ -90,7 +90,8 @@ impl Scene {
     }
 
     async fn rows(&self, of: RestoredShard) -> Vec<(Bytes, Bytes)> {
-        let mut stored = self.client.stored_rows(of.source, i64::MIN..i64::MAX).unwrap();
+        let mut stored =
+            self.client.stored_rows(of.source, i64::MIN..i64::MAX, Level::Quorum).unwrap();
         let mut entries = Vec::new();
         while let Some((key, rows)) = stored.next().await.unwrap() {
             let mut block = Vec::new();

@@ -10,7 +10,10 @@ use std::{
 use quorate_backup::{
     BackupOptions, Error, Event, RestoreOptions, Snapshot, Transfer, backup, list, prune, verify,
 };
-use quorate_client::{Client, RepairRange, admin::DeleteQuery};
+use quorate_client::{
+    Client,
+    admin::{DeleteQuery, RepairRange},
+};
 use quorate_protocol::{
     id::{NodeId, ShardId},
     message::RepairMode,

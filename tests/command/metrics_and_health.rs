@@ -116,7 +116,10 @@ fn metrics_move_with_writes_and_hints() {
         assert!(good.iter().all(|gauge| after[*gauge] == 1.0), "{after:?}");
 
         cluster.kill(THREE).await;
-        wait_until("the client has noticed", async || client.up() == [ONE, TWO]).await;
+        wait_until("the client has noticed", async || {
+            client.admin().connected_nodes() == [ONE, TWO]
+        })
+        .await;
         for n in 10..20 {
             write(&client, "db", &[sample(1, n)], &WriteOptions::default(), &ledger).await.unwrap();
         }

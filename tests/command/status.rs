@@ -77,7 +77,10 @@ fn any_node_tells_of_all_and_waiting_says_what_is_missing() {
         }
 
         cluster.kill(THREE).await;
-        wait_until("the client has noticed", async || client.up() == [ONE, NodeId(2)]).await;
+        wait_until("the client has noticed", async || {
+            client.admin().connected_nodes() == [ONE, NodeId(2)]
+        })
+        .await;
         let quorum = WriteOptions::default();
         write(&client, "db", &[sample(1, 1)], &quorum, &ledger).await.unwrap();
         assert!(client.settle(Duration::from_secs(20)).await);

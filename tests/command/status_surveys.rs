@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::{Client, ClusterReport, WriteOptions};
+use quorate_client::{Client, WriteOptions, admin::ClusterReport};
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, ShardId},
@@ -34,7 +34,7 @@ const TIME: Duration = Duration::from_secs(2);
 const SHORT: Duration = Duration::from_millis(300);
 
 async fn survey(client: &Client) -> ClusterReport {
-    client.survey(TIME).await.unwrap()
+    client.admin().cluster_status(TIME).await.unwrap()
 }
 
 /// Who answered, and why the others did not.
@@ -65,7 +65,7 @@ fn one_node_that_is_reached_tells_of_all_and_why_some_say_nothing() {
         }
         let client = cluster.client().await;
         let report = complete(&client).await;
-        assert_eq!(client.up(), [TWO]);
+        assert_eq!(client.admin().connected_nodes(), [TWO]);
         assert_eq!((report.node, report.meta_index), (TWO, client.map().index));
         let nodes: Vec<NodeId> = report.members.iter().map(|(node, _)| *node).collect();
         assert_eq!(nodes, cluster.ids());
@@ -80,7 +80,7 @@ fn one_node_that_is_reached_tells_of_all_and_why_some_say_nothing() {
         // Silent at first, so that the connection is still there, and known to be down later.
         cluster.isolate(THREE);
         let begun = Instant::now();
-        let report = client.survey(SHORT).await.unwrap();
+        let report = client.admin().cluster_status(SHORT).await.unwrap();
         assert!(begun.elapsed() <= SHORT + Duration::from_millis(100), "{:?}", begun.elapsed());
         let silent = answers(&report);
         assert!(silent[&ONE].is_none() && silent[&TWO].is_none(), "{silent:?}");
@@ -166,7 +166,10 @@ fn hints_and_marks_say_which_replicas_are_behind() {
         assert_eq!(lacks(&survey(&client).await), BTreeMap::new());
 
         cluster.crash(THREE, Keep::Synced);
-        wait_until("it is known to be down", async || client.up() == [ONE, TWO]).await;
+        wait_until("it is known to be down", async || {
+            client.admin().connected_nodes() == [ONE, TWO]
+        })
+        .await;
         for n in 1..=12 {
             let database = if n <= 3 { "few" } else { "many" };
             write(&client, database, &[sample(1, n)], &quorum, &ledger).await.unwrap();

@@ -5,8 +5,9 @@ use std::{ops::Range, process::Command, time::Duration};
 
 use quorate_certs::{Role, UnixTime};
 use quorate_client::{
-    Batch, Client, ClientConfig, Level, Point, WriteOptions,
+    Batch, Client, Level, Point, WriteOptions,
     admin::{Access, Change, DatabaseUsage, Figure},
+    config::ClientConfig,
 };
 use quorate_protocol::{code::Code, id::NodeId};
 use quorate_tests::harness::{
@@ -127,7 +128,7 @@ fn a_tag_is_no_mistake_once_its_series_have_several_points() {
     real(async {
         let cluster = Processes::start_with(BINARY, 1, "[shard]\nfold_bytes = 1\n").await;
         let client = cluster.client().await;
-        client.create_database("m").await.unwrap();
+        client.admin().create_database("m").await.unwrap();
         for (week, is_advised) in [(0, true), (1, false)] {
             write(&client, "meter", "charger", 0..12_000, week).await;
             wait_until("a fold", async || json(&cluster, "usage m").await["fresh_bytes"] == 0)
@@ -145,7 +146,7 @@ fn accidental_series_are_found_and_removed_and_sizes_agree_with_the_disk() {
     real(async {
         let cluster = Processes::start_with(BINARY, 1, "[shard]\nfold_bytes = 1\n").await;
         let client = cluster.client().await;
-        client.create_database("m").await.unwrap();
+        client.admin().create_database("m").await.unwrap();
         write(&client, "cpu", "host", 0..5, 0).await;
         write(&client, "http", "request_id", 0..10_000, 0).await;
         client.close().await;

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_client::connection::Connection;
+use quorate_client::transport::connection::Connection;
 use quorate_protocol::{
     code::Code,
     frame::Frame,

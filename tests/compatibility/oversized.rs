@@ -34,7 +34,11 @@ fn the_oversized_blocks_of_5bd61798_are_read_again_and_their_marks_end() {
         let nodes = [NodeId(1)];
         wait_healthy(&client, &nodes).await;
         let shows = async |kind: &str, is_expected: bool| {
-            let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
+            let report = client
+                .admin()
+                .cluster_status(TIME_LIMIT)
+                .await
+                .map_err(|error| error.to_string())?;
             let said = report.members.into_iter().find_map(|(_, said)| said.ok());
             let notices = said.ok_or("it does not answer")?.notices.unwrap_or_default();
             let is_shown = notices.iter().any(|notice| notice.kind == kind);

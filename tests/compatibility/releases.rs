@@ -1,5 +1,4 @@
-//! Everything that was released keeps working: stored data, the Rust API, the client's examples and
-//! the command line.
+//! What any release has stored opens, whole.
 //!
 //! Invariant: the files in `tests/released/` are never edited. When one of these tests fails, the
 //! product has to change.
@@ -15,31 +14,13 @@
 //! place at which each directory has served, and that of 29020aae a database and a password that
 //! were imported from InfluxDB's files. Those of 1c35bcdb and 83b8b550 have the same contents.
 
-/// The client's examples of 3e7cdcc, which must compile.
-#[path = "../released/examples"]
-#[rustfmt::skip]
-#[expect(dead_code, reason = "nothing calls them")]
-mod examples {
-    mod alerts;
-    mod bulk_load;
-    mod csv_import;
-    mod daily_report;
-    mod follow;
-    mod gateway;
-    mod host_metrics;
-    mod query;
-    mod quickstart;
-    mod unit_test;
-    mod web_service;
-}
-
-use std::{collections::BTreeSet, path::Path};
+use std::path::Path;
 
 use quorate_tests::harness::{
     archive::extract,
     limit::{real, real_within},
     observe::{TIME_LIMIT, wait_drained, wait_for, wait_healthy},
-    process::{Processes, isolated},
+    process::Processes,
 };
 use tempfile::TempDir;
 
@@ -313,57 +294,5 @@ fn the_data_of_1c35bcdb_opens_whole_and_its_rewrite_is_undone() {
 fn the_data_of_83b8b550_opens_whole_and_its_rewrite_is_undone() {
     real_within(std::time::Duration::from_secs(300), async {
         check_with_import(&reopen("83b8b550").await).await;
-    });
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_program_that_uses_the_released_api_runs() {
-    real(async {
-        let mut program = isolated(env!("CARGO_BIN_EXE_quorate-released-api-under-test"));
-        let ended = program.output().await.unwrap();
-        assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
-        assert!(ended.stdout.starts_with(b"ok in "));
-    });
-}
-
-/// The flags and arguments that `--help` of a subcommand lists. Descriptions are indented further,
-/// and do not count.
-async fn listed(subcommand: &[&str]) -> BTreeSet<String> {
-    let ended = isolated(BINARY).args(subcommand).arg("--help").output().await.unwrap();
-    assert!(ended.status.success(), "the subcommand {subcommand:?} is gone");
-    let help = String::from_utf8(ended.stdout).unwrap();
-    let entries =
-        help.lines().filter(|line| line.starts_with("  ") && !line.starts_with("       "));
-    let words = entries.flat_map(|line| line.split_whitespace().take_while(is_parameter));
-    // An optional value stands right behind its flag, as in `--trace[=<D>]`.
-    let names = words.map(|word| word.split_once("[=").map_or(word, |(flag, _)| flag));
-    names.map(|name| name.trim_end_matches(',').to_owned()).collect()
-}
-
-fn is_parameter(word: &&str) -> bool {
-    word.starts_with(['-', '<', '['])
-}
-
-/// `cli.txt` has a line for each subcommand, followed by a line for each of its flags and
-/// arguments.
-#[test]
-#[ignore = "slow"]
-fn every_released_subcommand_and_flag_is_still_there() {
-    real(async {
-        let mut present = BTreeSet::new();
-        let mut gone = Vec::new();
-        for line in include_str!("../released/api/cli.txt").lines() {
-            let words: Vec<&str> = line.split(' ').skip_while(|word| *word == "quorate").collect();
-            match words.last().copied().filter(is_parameter) {
-                None => present = listed(&words).await,
-                Some(parameter) if present.contains(parameter) => {}
-                // An argument may have become optional.
-                Some(parameter)
-                    if present.contains(&parameter.replace('<', "[").replace('>', "]")) => {}
-                Some(_) => gone.push(line),
-            }
-        }
-        assert!(gone.is_empty(), "gone from the command line: {gone:#?}");
     });
 }

@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes, BytesMut};
-use quorate_client::connection::Connection;
+use quorate_client::transport::connection::Connection;
 use quorate_protocol::{
     change::Outcome,
     frame::{Frame, FrameCodec},

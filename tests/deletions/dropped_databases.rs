@@ -33,7 +33,7 @@ async fn gone(cluster: &Cluster, nodes: &[NodeId]) {
 }
 
 async fn drop_database(client: &Client) {
-    client.change(Change::DropDatabase { name: "db".to_owned() }).await.unwrap();
+    client.admin().change_metadata(Change::DropDatabase { name: "db".to_owned() }).await.unwrap();
 }
 
 /// The node that was down must look for dropped shards by itself when it returns.

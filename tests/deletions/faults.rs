@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_client::{
     Client, WriteOptions,
     admin::DeleteQuery,
-    connection::{Connection, RequestError},
+    transport::connection::{Connection, RequestError},
 };
 use quorate_protocol::{
     batch::{Batch, EncodedBatch},

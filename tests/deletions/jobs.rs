@@ -45,8 +45,8 @@ async fn after_runs(client: &Client, copies: u32, hours: i64) {
         run.request.predicate.to = (hour + 1) * HOUR;
         run
     }));
-    let restore = admin.begin_restore(&metadata, &metadata.databases[0], "metrics", 1).await;
-    admin.finish_restores(&[restore.unwrap()], None).await.unwrap();
+    let restores = admin.begin_restores(&metadata, &[(&metadata.databases[0], "metrics", 1)]).await;
+    admin.finish_restores(&restores.unwrap(), None).await.unwrap();
 }
 
 /// Checks that a backup of `metrics` gives the same points, in the database `copy`.

@@ -1,7 +1,10 @@
 //! Nodes free what deletions cover, and repair brings none of it back, however far each owner has
 //! got with that.
 
-use quorate_client::{Batch, Client, Level, Point, RepairRange, WriteOptions, admin::DeleteQuery};
+use quorate_client::{
+    Batch, Client, Level, Point, WriteOptions,
+    admin::{DeleteQuery, RepairRange},
+};
 use quorate_protocol::{change::Change, code::Code, id::NodeId};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
@@ -92,7 +95,11 @@ fn an_owner_that_has_not_purged_agrees_with_the_others_and_refills_no_deleted_va
         equal(&client).await.unwrap();
         let shard = client.map().shards().next().unwrap().shard.id;
         for node in [TWO, THREE] {
-            let report = client.repair(shard, node, RepairRange::default(), |_| {}).await.unwrap();
+            let report = client
+                .admin()
+                .repair_shard(shard, node, RepairRange::default(), |_| {})
+                .await
+                .unwrap();
             assert!(report.unheard.is_empty() && report.done.rows == 0, "{report:?}");
         }
 

@@ -16,7 +16,7 @@ use quorate_tests::harness::{limit::real, process::Processes};
 async fn with_old_point() -> Processes {
     let cluster = Processes::start(env!("CARGO_BIN_EXE_quorate-under-test"), 1).await;
     let client = cluster.client().await;
-    client.create_database("m").await.unwrap();
+    client.admin().create_database("m").await.unwrap();
     let mut batch = Batch::new();
     batch.push(&Point::builder("air").field("v", 1.0).at(1_704_067_200_000_000_000).unwrap());
     client.write("m", &batch, client.options()).await.unwrap();

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, LineOptions};
+use quorate_client::{Client, write::LineOptions};
 use quorate_gateway::GatewayConfig;
 use quorate_protocol::definition::Edit;
 use quorate_tests::harness::{

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the nodes' clocks are right, so the cluster's time is the time of the test.
 
-use quorate_client::Change;
+use quorate_client::admin::Change;
 use quorate_protocol::{definition::Progress, id::NodeId};
 use quorate_tests::harness::{
     limit::simulated,

@@ -27,7 +27,7 @@ fn every_client_gets_the_answers_that_it_relies_on() {
     real(async {
         let cluster = start_cluster(3).await;
         let gateway = GatewayProcess::start(&cluster, &[]).await;
-        let begun = quorate_client::unix_ns(SystemTime::now());
+        let begun = quorate_client::write::unix_ns(SystemTime::now());
         let cases = cases::all();
         let faults = answers(gateway.addr(), &cases).await;
         assert!(faults.is_empty(), "{} answers are wrong:\n{}", faults.len(), faults.join("\n"));

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, Code, Query};
+use quorate_client::{Client, Query, error::Code};
 use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_loader::{
     LoadOptions, Loader, MixedTypes, Source, dry_run,

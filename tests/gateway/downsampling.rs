@@ -7,7 +7,7 @@
 use std::{net::Ipv4Addr, num::NonZeroU64, time::Duration};
 
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
-use quorate_client::{Client, Level, LineOptions, WriteOptions};
+use quorate_client::{Client, Level, WriteOptions, write::LineOptions};
 use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_protocol::{definition::Edit, id::NodeId};
 use quorate_status::continuous_queries;

@@ -14,9 +14,9 @@ mod rule;
 
 use std::{collections::BTreeMap, ops::Range, panic::catch_unwind, time::Duration};
 
-use quorate_client::{Client, Level, LineOptions, PolicyOptions, WriteOptions};
+use quorate_client::{Client, Level, WriteOptions, admin::PolicyOptions, write::LineOptions};
 use quorate_influxql::{Engine, Limits, admin::ContinuousQuery};
-use quorate_node::disk::Keep;
+use quorate_segment::disk::Keep;
 use quorate_tests::harness::{
     dice::{Dice, Story},
     limit::{simulated, soak_or},

@@ -5,7 +5,7 @@
 
 use std::{ffi::OsString, net::SocketAddr, process::Command, time::UNIX_EPOCH};
 
-use quorate_client::token_hash;
+use quorate_client::admin::token_hash;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     limit::real,

@@ -13,7 +13,8 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use quorate_client::{
-    Batch, Client, ClusterMap, Level, Query,
+    Batch, Client, Level, Query,
+    admin::ClusterMap,
     read::{Grid, Listed, Rows, SeriesWindows},
 };
 use quorate_influxql::{

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use quorate_client::PolicyOptions;
+use quorate_client::admin::PolicyOptions;
 use quorate_influxql::{Engine, Limits, admin::ContinuousQuery};
 use quorate_tests::harness::{
     limit::simulated,

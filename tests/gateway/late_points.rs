@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use quorate_client::{Point, Pushed, RepairRange, Spool};
-use quorate_node::{
+use quorate_client::{Point, admin::RepairRange, spool::Spool, writer::Pushed};
+use quorate_protocol::{id::NodeId, message::RepairMode};
+use quorate_segment::{
     disk::{Keep, MemoryDisk},
     executor::Executor,
 };
-use quorate_protocol::{id::NodeId, message::RepairMode};
 use quorate_tests::harness::{
     cluster::host,
     limit::simulated,
@@ -154,7 +154,7 @@ fn a_result_outlives_the_only_copy_of_its_source() {
         scene.cluster.wait_up(&scene.client, &[node]).await;
         scene.put("default", &format!("m,h=a v=7i {}", start + 1)).await;
         let range = RepairRange { mode: RepairMode::Accept, ..RepairRange::default() };
-        scene.client.repair(shard, node, range, |_| {}).await.unwrap();
+        scene.client.admin().repair_shard(shard, node, range, |_| {}).await.unwrap();
         scene.becomes("SELECT v FROM m", "7").await;
         scene.stays(RESULTS, "1").await;
         assert_ne!(scene.state("c").await["left_alone"], 0);

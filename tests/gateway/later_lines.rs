@@ -13,16 +13,20 @@ use std::{
 };
 
 use quorate_client::{
-    Batch, Client, ClientConfig, Code, Level, Receipt, Spool, WriteError, WriteOptions, Writer,
-    WriterConfig, line, write::Step,
+    Batch, Client, Level, WriteOptions, Writer,
+    config::ClientConfig,
+    error::{Code, WriteError},
+    spool::Spool,
+    write::{Receipt, Step, line},
+    writer::WriterConfig,
 };
 use quorate_gateway::{Gateway, GatewayConfig};
-use quorate_node::{disk::MemoryDisk, executor::Executor};
 use quorate_protocol::{
     id::NodeId,
     placement::group_bounds,
     schema::{FieldType, MAX_FIELDS},
 };
+use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, host},
     dice::Dice,
@@ -366,7 +370,7 @@ impl Scene {
     async fn listen(&self, text: &str) {
         let udp = UdpSocket::bind("127.0.0.74:0").unwrap().local_addr().unwrap();
         let udp_database = Some("metrics".to_owned());
-        let config = GatewayConfig { udp: Some(udp), udp_database, ..small_batches() };
+        let config = GatewayConfig { udp: Some(udp.into()), udp_database, ..small_batches() };
         let gateway = gateway(&self.client, config).await;
         UdpSocket::bind("127.0.0.1:0").unwrap().send_to(text.as_bytes(), udp).unwrap();
         wait_for("the lines of the datagram", TIME_LIMIT, async || self.compare().await).await;

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use quorate_client::{Client, Level, Query, env::Entropy};
+use quorate_client::{Client, Level, Query, transport::env::Entropy};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     history::first_difference,

@@ -5,7 +5,11 @@
 
 use std::time::Duration;
 
-use quorate_client::{Access, ClientConfig, Role, admin::TokenRights, certs::UnixTime};
+use quorate_client::{
+    admin::{Access, TokenRights},
+    certs::{Role, UnixTime},
+    config::ClientConfig,
+};
 use quorate_influxql::{Bound, parse_commands};
 use quorate_tests::harness::{
     cluster::host,

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, slice, time::SystemTime};
 
-use quorate_client::unix_ns;
+use quorate_client::write::unix_ns;
 use quorate_protocol::placement::group_bounds;
 use quorate_tests::harness::{
     limit::real,

@@ -4,7 +4,10 @@
 //! Invariant: the paths are taken from the gateway's own table of routes, so a new route fails here
 //! until it has a case.
 
-use quorate_client::{Access, Client, admin::TokenRights};
+use quorate_client::{
+    Client,
+    admin::{Access, TokenRights},
+};
 use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_protocol::{change::Change, token::Token};
 use quorate_tests::harness::{

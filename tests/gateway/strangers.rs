@@ -3,7 +3,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use quorate_client::ClientConfig;
+use quorate_client::config::ClientConfig;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     hosts::{Hosts, possible},

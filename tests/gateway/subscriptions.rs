@@ -130,7 +130,7 @@ fn the_good_lines_of_a_datagram_are_stored() {
         // Nobody else uses this address, so its port stays free.
         let udp = UdpSocket::bind("127.0.0.51:0").await.unwrap().local_addr().ok();
         let config = GatewayConfig {
-            udp,
+            udp: udp.map(Into::into),
             udp_database: Some("metrics".to_owned()),
             ..GatewayConfig::default()
         };

@@ -1,6 +1,6 @@
 //! Who has the turn during a partition, and the time in which nobody has it.
 
-use quorate_client::{Change, Code};
+use quorate_client::{admin::Change, error::Code};
 use quorate_tests::harness::{
     cluster::{Cluster, host},
     gauges::Gauges,

@@ -179,7 +179,7 @@ fn a_request_waits_for_a_confirmation_that_is_about_to_come() {
         pass(330).await;
         cluster.net().heal_all();
         pass(15).await;
-        assert!(gate.up().is_empty());
+        assert!(gate.admin().connected_nodes().is_empty());
         assert!(can_read(&gateway, &secret).await);
 
         drop(gateway);

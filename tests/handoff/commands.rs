@@ -119,7 +119,10 @@ fn operators_see_check_export_retry_and_drop_hints() {
         marks(&cluster, &client).await;
 
         cluster.kill(THREE).await;
-        wait_until("the client has noticed", async || client.up() == [ONE, TWO]).await;
+        wait_until("the client has noticed", async || {
+            client.admin().connected_nodes() == [ONE, TWO]
+        })
+        .await;
         for n in 1..=PLAIN {
             let options = WriteOptions::default();
             write(&client, "db", &[sample(1, n)], &options, &ledger).await.unwrap();
@@ -277,7 +280,8 @@ fn copy_directory(from: &Path, to: &Path) {
 /// Puts two refused hints back, adds one that an `any` rests on, and drops them all.
 async fn retry_and_drop(cluster: &mut Processes, client: &Client) {
     cluster.kill(THREE).await;
-    wait_until("the client has noticed", async || client.up() == [ONE, TWO]).await;
+    wait_until("the client has noticed", async || client.admin().connected_nodes() == [ONE, TWO])
+        .await;
     // It may still think of node three as up.
     let before = queues(client, &[ONE]).await.unwrap()[&(ONE, THREE)];
     let shard = client.map().shards().next().unwrap().shard.id.0;

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Client, WriteOptions, receipt::CopyState};
+use quorate_client::{Client, WriteOptions, write::CopyState};
 use quorate_protocol::{consistency::Level, id::NodeId, message::QueueStatus, point::Point};
 use quorate_status::Survey;
 use quorate_tests::harness::{
@@ -53,7 +53,10 @@ fn a_hint_is_delivered_after_its_holder_was_killed_and_restarted() {
         write(&client, "db", &[sample(0, 0)], &all, &ledger).await.unwrap();
         let target = THREE;
         cluster.kill(target).await;
-        wait_until("the client has noticed", async || client.up() == [ONE, TWO]).await;
+        wait_until("the client has noticed", async || {
+            client.admin().connected_nodes() == [ONE, TWO]
+        })
+        .await;
         for n in 1..=50 {
             write(&client, "db", &[sample(0, n)], &options, &ledger).await.unwrap();
         }

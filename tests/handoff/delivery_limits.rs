@@ -3,7 +3,7 @@
 
 use std::{fs, time::Duration};
 
-use quorate_client::{Client, WriteOptions, receipt::CopyState};
+use quorate_client::{Client, WriteOptions, write::CopyState};
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, Sequence, ShardId},
@@ -72,7 +72,10 @@ fn hints_of_a_shard_that_cannot_take_them_do_not_hold_up_others() {
         .await;
 
         cluster.terminate(THREE).await;
-        wait_until("the client has noticed", async || client.up() == [ONE, TWO]).await;
+        wait_until("the client has noticed", async || {
+            client.admin().connected_nodes() == [ONE, TWO]
+        })
+        .await;
         // More than what a window of messages takes, before the one that must pass them.
         hint(&client, "broken", 1_100, &broken).await;
         let held = async |holder| total(&queues(&client, &[holder]).await.unwrap()).pending;
@@ -192,7 +195,10 @@ fn sighup_makes_a_node_read_its_file_again() {
         write(&client, "db", &[sample(0, 0)], &all, &ledger).await.unwrap();
 
         cluster.kill(THREE).await;
-        wait_until("the client has noticed", async || client.up() == [ONE, TWO]).await;
+        wait_until("the client has noticed", async || {
+            client.admin().connected_nodes() == [ONE, TWO]
+        })
+        .await;
         hint(&client, "db", 50, &ledger).await;
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;
@@ -244,7 +250,7 @@ fn a_holder_says_what_became_of_the_hint_that_a_receipt_names() {
             }
         };
         let fate = async |sequence| {
-            client.hint_fate(holder, THREE, sequence, REQUEST_TIMEOUT).await.unwrap()
+            client.admin().hint_fate(holder, THREE, sequence, REQUEST_TIMEOUT).await.unwrap()
         };
         assert_eq!(fate(sequence).await, Fate::Pending);
         assert_eq!(fate(Sequence(sequence.0 + 1)).await, Fate::Unknown);
@@ -260,9 +266,10 @@ fn a_holder_says_what_became_of_the_hint_that_a_receipt_names() {
         let ((holder, _), _) = all.iter().find(|(_, queue)| queue.pending > 0).unwrap();
         let last = Sequence(all[&(*holder, THREE)].accepted);
         let change = quorate_protocol::change::Change::DropDatabase { name: "db".to_owned() };
-        client.change(change).await.unwrap();
+        client.admin().change_metadata(change).await.unwrap();
         wait_for("the hint is given up", TIME_LIMIT, async || {
             match client
+                .admin()
                 .hint_fate(*holder, THREE, last, REQUEST_TIMEOUT)
                 .await
                 .map_err(|e| e.to_string())?
@@ -279,7 +286,7 @@ fn a_holder_says_what_became_of_the_hint_that_a_receipt_names() {
             cluster.restart(holder).await;
             cluster.wait_up(&client, &[ONE, TWO]).await;
         }
-        let fate = client.hint_fate(holder, THREE, last, REQUEST_TIMEOUT).await.unwrap();
+        let fate = client.admin().hint_fate(holder, THREE, last, REQUEST_TIMEOUT).await.unwrap();
         assert_eq!(fate, Fate::Discarded);
         cluster.finish().await;
     });
@@ -294,7 +301,7 @@ fn a_holder_that_leaves_hands_its_hints_on_first() {
         let pending = |node| before.get(&(node, THREE)).map_or(0, |queue| queue.pending);
         let (holder, other) = if pending(ONE) > pending(TWO) { (ONE, TWO) } else { (TWO, ONE) };
         assert!(pending(holder) > 0);
-        let handed = client.hand_on(holder, Duration::from_secs(60)).await.unwrap();
+        let handed = client.admin().transfer_hints(holder, Duration::from_secs(60)).await.unwrap();
         assert_eq!((handed.moved, handed.pending), (pending(holder), 0));
         let after = queues(&client, &[ONE, TWO]).await.unwrap();
         let from = after[&(holder, THREE)];

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use quorate_client::{
-    Client, Code, Lacking, Level, Receipt, WriteOptions, error::WriteErrorKind, write::Step,
+    Client, Level, WriteOptions,
+    error::{Code, Lacking, WriteErrorKind},
+    write::{Receipt, Step},
 };
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
@@ -42,7 +44,7 @@ fn uploads(receipt: &Receipt) -> usize {
 
 /// The texts of the notices about full queues on these nodes.
 async fn notices(client: &Client) -> Vec<String> {
-    let members = client.survey(TIME_LIMIT).await.unwrap().members;
+    let members = client.admin().cluster_status(TIME_LIMIT).await.unwrap().members;
     let reports = members.into_iter().filter_map(|(_, report)| report.ok()?.notices);
     let full = reports.flatten().filter(|notice| notice.kind == "hints_full");
     full.map(|notice| notice.detail).collect()
@@ -79,7 +81,7 @@ fn full_queues_cost_no_upload_and_repair_brings_the_points() {
 
         cluster.restart(THREE).await;
         wait_for("the end of the marks and notices", CONVERGENCE, async || {
-            let members = client.survey(TIME_LIMIT).await.unwrap().members;
+            let members = client.admin().cluster_status(TIME_LIMIT).await.unwrap().members;
             for (node, report) in members {
                 let report = report?;
                 if !report.lacking.is_empty() {

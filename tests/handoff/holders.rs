@@ -4,7 +4,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use quorate_certs::UnixTime;
-use quorate_client::{Client, Receipt, WriteOptions, receipt::CopyState};
+use quorate_client::{
+    Client, WriteOptions,
+    write::{CopyState, Receipt},
+};
 use quorate_protocol::{
     batch::Batch,
     change::Change,
@@ -107,7 +110,7 @@ fn an_any_write_with_all_owners_down_survives_the_loss_of_either_holder() {
 /// Waits until a node has a map this new.
 async fn wait_index(client: &Client, node: NodeId, index: MetaIndex) {
     wait_for("a newer map", TIME_LIMIT, async || {
-        let status = client.node_status(node, Duration::from_secs(5)).await;
+        let status = client.admin().node_status(node, Duration::from_secs(5)).await;
         let at = status.map_err(|error| error.to_string())?.meta_index;
         if at >= index { Ok(()) } else { Err(format!("node {node} is at {at}")) }
     })
@@ -130,8 +133,8 @@ fn a_target_with_old_metadata_makes_nobody_discard_a_hint() {
         let live = [lead.min(holder), lead.max(holder)];
         // The leader has the only vote, so that the others can be left without a leader.
         for node in [holder, target] {
-            client.change(Change::SetVoting { node, votes: false }).await.unwrap();
-            let role = async || client.node_status(node, TIME_LIMIT).await.unwrap().role;
+            client.admin().change_metadata(Change::SetVoting { node, votes: false }).await.unwrap();
+            let role = async || client.admin().node_status(node, TIME_LIMIT).await.unwrap().role;
             wait_until("a demotion", async || role().await == RaftRole::Learner).await;
         }
 
@@ -194,7 +197,8 @@ fn a_target_with_old_metadata_makes_nobody_discard_a_hint() {
         assert_eq!(sum.delivered, total(&before).pending);
         assert_eq!((sum.discarded, sum.quarantined, sum.expired), (0, 0, 0), "{sum:?}");
         ledger.check(&exports(&client, "new", &cluster.ids()).await).assert_whole();
-        wait_until("everybody is up", async || client.up() == cluster.ids()).await;
+        wait_until("everybody is up", async || client.admin().connected_nodes() == cluster.ids())
+            .await;
         cluster.finish().await;
     });
 }

@@ -6,14 +6,14 @@ mod strays;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientConfig, Level, WriteOptions};
-use quorate_node::disk::Disk;
+use quorate_client::{Client, Level, WriteOptions, config::ClientConfig};
 use quorate_protocol::{
     change::{Change, Consent},
     id::{NodeId, ShardId, Version},
     map::{MoveReason, NewMove, Wish},
     message::{Hints, Write},
 };
+use quorate_segment::disk::Disk;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, host},
     disk::{HANDOFF, JOURNAL},
@@ -292,7 +292,11 @@ fn a_quarantined_hint_keeps_its_time_in_the_group() {
         sleep(Duration::from_secs(15)).await;
         let database = "db".to_owned();
         let name = "default".to_owned();
-        client.change(Change::TruncateGroups { database, name, at: EPOCH + 1 }).await.unwrap();
+        client
+            .admin()
+            .change_metadata(Change::TruncateGroups { database, name, at: EPOCH + 1 })
+            .await
+            .unwrap();
         let group = || client.map().policies().next().unwrap().group_at(EPOCH).cloned().unwrap();
         wait_until("the group's new end", async || group().closing().is_none()).await;
         assert_eq!(group().end, sample(1, 1).time() + 1);
@@ -370,7 +374,7 @@ fn a_hint_for_a_removed_node_stays_until_it_is_queued_for_the_other_owner() {
         cluster.disk(HOLDER).only(&format!("/handoff/{OWNER}/"));
         cluster.disk(HOLDER).set_room(Some(0));
 
-        client.change(Change::LeaveNode { node: TARGET }).await.unwrap();
+        client.admin().change_metadata(Change::LeaveNode { node: TARGET }).await.unwrap();
         cluster.forget(TARGET);
         sleep(Duration::from_secs(10)).await;
         assert!(cluster.disk(HOLDER).injected().full > 0);

@@ -3,7 +3,10 @@
 
 use std::{ops::Range, time::Duration};
 
-use quorate_client::{DigestRange, Query, WriteOptions, admin::DeleteQuery};
+use quorate_client::{
+    Query, WriteOptions,
+    admin::{DeleteQuery, DigestRange},
+};
 use quorate_node::NodeConfig;
 use quorate_protocol::{
     consistency::Level,
@@ -135,7 +138,8 @@ impl Outage {
     async fn rows(&self) -> u64 {
         let client = &self.world.client;
         let range = DigestRange::default();
-        let digests = client.shard_digest(self.world.shard(), BACK, range, TIME_LIMIT).await;
+        let digests =
+            client.admin().shard_digest(self.world.shard(), BACK, range, TIME_LIMIT).await;
         digests.unwrap().iter().map(|digest| digest.values).sum::<u64>() - SERIES
     }
 
@@ -257,7 +261,7 @@ fn rows_of_dropped_hints_and_of_other_shards_do_not_wait() {
         assert!(outage.rows().await < ROWS / 4);
         let drop =
             HintsDo { target: BACK, action: HintAction::Drop, shard: None, force_any: false };
-        client.hints_do(HOLDER, drop, TIME_LIMIT).await.unwrap();
+        client.admin().retry_or_drop_hints(HOLDER, drop, TIME_LIMIT).await.unwrap();
         outage.assert_whole_after(seconds(20)).await;
     });
 }

@@ -18,15 +18,15 @@ use std::{
 
 use quorate::writers::Clients;
 use quorate_certs::{Authority, Config as CertsConfig, Credentials, UnixTime};
-use quorate_client::{Client, ClientConfig, Env};
-pub use quorate_node::DiskFault;
+use quorate_client::{Client, Env, config::ClientConfig};
 use quorate_node::{
     Writers,
     config::NodeConfig,
-    disk::{Disk, FaultDisk, MemoryDisk, SystemDisk},
     start::{Node, NodeEnv, StartError, StartMode},
 };
+pub use quorate_node_base::disk_watch::DiskFault;
 use quorate_protocol::{hello::MINOR, id::NodeId};
+use quorate_segment::disk::{Disk, FaultDisk, MemoryDisk, SystemDisk};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
@@ -319,7 +319,14 @@ impl Cluster {
         (self.plan.configure)(id, &mut config);
 
         let writers: Option<Arc<dyn Writers>> = Some(Arc::new(Clients));
-        let world = NodeEnv { env, disk: Arc::new(member.disk.clone()), inline, minor, writers };
+        let world = NodeEnv {
+            env,
+            disk: Arc::new(member.disk.clone()),
+            inline,
+            minor,
+            writers,
+            ..NodeEnv::system()
+        };
         let node = Node::start(config, member.credentials.clone(), world, mode).await?;
         let now = node.id();
         assert!(now == id || member.was_put_back, "node {id} comes up as node {now}");
@@ -376,7 +383,14 @@ impl Cluster {
             disk.replace(&to, member.memory.content(&path).unwrap());
         }
         let writers: Option<Arc<dyn Writers>> = Some(Arc::new(Clients));
-        let world = NodeEnv { env, disk: Arc::new(disk), inline: true, minor: MINOR, writers };
+        let world = NodeEnv {
+            env,
+            disk: Arc::new(disk),
+            inline: true,
+            minor: MINOR,
+            writers,
+            ..NodeEnv::system()
+        };
         let credentials = member.credentials.clone();
         tokio::spawn(Node::start(config, credentials, world, StartMode::Restart))
     }
@@ -488,7 +502,7 @@ impl Cluster {
     /// Waits until a client has connections to exactly these nodes.
     pub async fn wait_up(&self, client: &Client, nodes: &[NodeId]) {
         observe::wait_for("connections", observe::TIME_LIMIT, async || {
-            let up = client.up();
+            let up = client.admin().connected_nodes();
             if up == nodes { Ok(()) } else { Err(format!("connected to {up:?}, not {nodes:?}")) }
         })
         .await;

@@ -3,7 +3,7 @@
 //! Invariant: one seed gives one series of choices. A test that fails prints its seed and its
 //! events.
 
-use quorate_client::env::Entropy;
+use quorate_client::transport::env::Entropy;
 use quorate_protocol::id::NodeId;
 
 use super::seams::Seeded;

@@ -4,7 +4,7 @@
 //! that it happened. Every member of a [`super::cluster::Cluster`] has one [`FaultDisk`]: over
 //! memory in a simulation, over the real files on loopback.
 
-pub use quorate_node::disk::{FaultDisk, Injected, Keep, MemoryDisk};
+pub use quorate_segment::disk::{FaultDisk, Injected, Keep, MemoryDisk};
 
 /// The part of a path that limits a fault to the journal.
 pub const JOURNAL: &str = "/journal/";

@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, fmt, sync::Mutex};
 
 use bytes::Bytes;
 use quorate_client::{
-    Receipt, WriteError,
-    error::{Certainty, RowId},
+    error::{Certainty, RowId, WriteError},
+    write::Receipt,
 };
 use quorate_memory::MutexExt;
 use quorate_protocol::{

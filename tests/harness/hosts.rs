@@ -20,7 +20,7 @@ use std::{
 };
 
 use quorate_certs::{Authority, Config as CertsConfig, Existing, Role, UnixTime};
-use quorate_client::{Client, ClientConfig};
+use quorate_client::{Client, config::ClientConfig};
 use quorate_protocol::id::NodeId;
 use tempfile::TempDir;
 use tokio::{

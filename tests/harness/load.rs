@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Client, Receipt, WriteError, WriteOptions};
+use quorate_client::{Client, WriteOptions, error::WriteError, write::Receipt};
 use quorate_protocol::{batch::Batch, point::Point};
 use tokio::{
     sync::watch,

@@ -28,7 +28,7 @@ use quinn::{
     AsyncUdpSocket, UdpPoller,
     udp::{EcnCodepoint, RecvMeta, Transmit},
 };
-use quorate_client::env::{BoxFuture, Clock, Entropy, Env, Sockets};
+use quorate_client::transport::env::{BoxFuture, Clock, Entropy, Env, Sockets};
 use quorate_memory::MutexExt;
 use quorate_transport::direct::Neighbours;
 use tokio::time::{Instant, Sleep};

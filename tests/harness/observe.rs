@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use quorate_client::{Client, DigestRange, Error, Query};
+use quorate_client::{Client, Error, Query, admin::DigestRange};
 use quorate_node::config::MetaConfig;
 use quorate_protocol::{
     change::{Change, PolicySpec},
@@ -61,7 +61,7 @@ pub async fn create_database(client: &Client, name: &str, replication: u32) {
     let policy =
         PolicySpec { name: "default".to_owned(), duration: 0, group_duration: WEEK, replication };
     let change = Change::CreateDatabase { name: name.to_owned(), policy };
-    client.change(change).await.unwrap();
+    client.admin().change_metadata(change).await.unwrap();
 }
 
 /// Every node's state.
@@ -74,7 +74,7 @@ pub async fn statuses(
 ) -> Result<BTreeMap<NodeId, NodeStatus>, String> {
     let mut all = BTreeMap::new();
     for node in nodes {
-        let status = client.node_status(*node, Duration::from_secs(5)).await;
+        let status = client.admin().node_status(*node, Duration::from_secs(5)).await;
         all.insert(*node, status.map_err(|error| format!("node {node}: {error}"))?);
     }
     Ok(all)
@@ -121,7 +121,11 @@ pub async fn healthy(client: &Client, nodes: &[NodeId]) -> Result<(), String> {
 /// The first condition that does not hold.
 pub async fn compared(client: &Client) -> Result<(), String> {
     const NOT_WHOLE: [&str; 3] = ["damaged", "metadata_lost", "refilling"];
-    let report = client.survey(Duration::from_secs(2)).await.map_err(|error| error.to_string())?;
+    let report = client
+        .admin()
+        .cluster_status(Duration::from_secs(2))
+        .await
+        .map_err(|error| error.to_string())?;
     for (node, said) in report.members {
         let said = said.map_err(|why| format!("node {node}: {why}"))?;
         let mut notices = said.notices.iter().flatten();
@@ -153,8 +157,10 @@ pub async fn equal(client: &Client) -> Result<(), String> {
         let owners = &place.shard.owners;
         let mut digests = Vec::new();
         for owner in owners {
-            let digest =
-                client.shard_digest(shard, *owner, DigestRange::default(), TIME_LIMIT).await;
+            let digest = client
+                .admin()
+                .shard_digest(shard, *owner, DigestRange::default(), TIME_LIMIT)
+                .await;
             digests
                 .push(digest.map_err(|error| format!("shard {shard} on node {owner}: {error}"))?);
         }

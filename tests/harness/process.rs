@@ -17,7 +17,7 @@ use std::{
 use quorate_certs::{
     Authority, Config as CertsConfig, Credentials, Existing, Role, Roles, UnixTime,
 };
-use quorate_client::{Client, ClientConfig};
+use quorate_client::{Client, config::ClientConfig};
 use quorate_protocol::id::NodeId;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;

@@ -63,7 +63,7 @@ fn cell(value: Option<ValueRef<'_>>) -> String {
 /// # Errors
 /// The failure, as text.
 pub async fn put(client: &Client, policy: &str, lines: &str) -> Result<(), String> {
-    let mut options = quorate_client::LineOptions::default();
+    let mut options = quorate_client::write::LineOptions::default();
     options.write.retention_policy = Some(policy.to_owned());
     let lines: String = lines.lines().map(|line| format!("{line}000000000\n")).collect();
     client
@@ -75,7 +75,7 @@ pub async fn put(client: &Client, policy: &str, lines: &str) -> Result<(), Strin
 
 /// The texts of all members' notices of one kind.
 pub async fn notices(client: &Client, kind: &str) -> String {
-    let report = client.survey(std::time::Duration::from_secs(2)).await.unwrap();
+    let report = client.admin().cluster_status(std::time::Duration::from_secs(2)).await.unwrap();
     let all = report.members.into_iter().filter_map(|(_, said)| said.ok()?.notices).flatten();
     all.filter(|notice| notice.kind == kind).map(|notice| notice.detail).collect()
 }

@@ -10,7 +10,7 @@ use quorate_certs::Credentials;
 use quorate_client::{
     Env,
     config::TransportConfig,
-    connection::{Connection, Dialer},
+    transport::connection::{Connection, Dialer},
 };
 use quorate_protocol::{
     batch::{Batch, PartHeader, Selection, encode_part},
@@ -51,7 +51,10 @@ impl Raw {
 
     /// Makes later connections say that they speak this minor version.
     pub fn set_minor(&self, minor: u16) {
-        self.dialer.set_local(quorate_client::connection::Local { minor, ..self.dialer.local() });
+        self.dialer.set_local(quorate_client::transport::connection::Local {
+            minor,
+            ..self.dialer.local()
+        });
     }
 
     /// A connection to one node.

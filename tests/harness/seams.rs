@@ -8,7 +8,7 @@ use std::sync::{
     atomic::{AtomicI64, AtomicU64, Ordering},
 };
 
-use quorate_client::env::{Clock, Entropy};
+use quorate_client::transport::env::{Clock, Entropy};
 
 /// A wall clock that is wrong, and can be set.
 #[derive(Clone)]

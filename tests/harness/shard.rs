@@ -7,11 +7,8 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use quorate_node::{
-    config::NodeConfig,
-    executor::Executor,
-    shard::{Config, ScanError, ScanFilter, SeriesRows, ShardError, ShardStore},
-};
+use quorate_node::config::NodeConfig;
+use quorate_node_shard::{Config, ScanError, ScanFilter, SeriesRows, ShardError, ShardStore};
 use quorate_protocol::{
     batch::{Batch, EncodedBatch, PartHeader, Selection, encode_part},
     id::{FieldId, ShardId, Version},
@@ -21,6 +18,7 @@ use quorate_protocol::{
         text::{write_line, write_value},
     },
 };
+use quorate_segment::executor::Executor;
 
 /// Opens a store that does its work in the calling thread.
 ///

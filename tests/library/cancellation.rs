@@ -20,15 +20,18 @@ use std::{
 
 use bytes::Bytes;
 use quorate_client::{
-    Batch, Client, ConnectionUsage, Level, Query, Receipt, WriteOptions, Writer, WriterConfig,
-    pool::PeerState, write::LineOptions,
+    Batch, Client, Level, Query, WriteOptions, Writer,
+    admin::ConnectionUsage,
+    transport::pool::PeerState,
+    write::{LineOptions, Receipt},
+    writer::WriterConfig,
 };
-use quorate_node::disk::Keep;
 use quorate_protocol::{
     change::Change,
     id::NodeId,
     message::{Hints, Ping},
 };
+use quorate_segment::disk::Keep;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     dice::Dice,
@@ -234,10 +237,11 @@ impl Scene {
                 }
             }
             Op::Converged => drop(client.converged(&self.receipt, SECOND).await),
-            Op::Survey => drop(client.survey(SECOND).await),
-            Op::Status => drop(client.node_status(NodeId(1 + n % 3), SECOND).await),
+            Op::Survey => drop(client.admin().cluster_status(SECOND).await),
+            Op::Status => drop(client.admin().node_status(NodeId(1 + n % 3), SECOND).await),
             Op::Pings => {
-                let Some(PeerState::Up(connection)) = client.usage().peers.pop().map(|p| p.state)
+                let Some(PeerState::Up(connection)) =
+                    client.admin().usage().peers.pop().map(|p| p.state)
                 else {
                     return;
                 };
@@ -248,19 +252,21 @@ impl Scene {
             }
             Op::Digest => {
                 let shard = self.receipt.parts[0].shard;
-                let range = quorate_client::DigestRange::default();
-                drop(client.shard_digest(shard, NodeId(1 + n % 3), range, SECOND).await);
+                let range = quorate_client::admin::DigestRange::default();
+                drop(client.admin().shard_digest(shard, NodeId(1 + n % 3), range, SECOND).await);
             }
             Op::Hints => {
                 let target = NodeId(1 + (n + 1) % 3);
                 let request = Hints { target, quarantined: false, content: true, limit: 0 };
-                if let Ok(mut hints) = client.hints(NodeId(1 + n % 3), request, SECOND).await {
+                if let Ok(mut hints) =
+                    client.admin().hints(NodeId(1 + n % 3), request, SECOND).await
+                {
                     while let Some(Ok(_)) = hints.next().await {}
                 }
             }
             Op::Change => {
                 let change = Change::DropDatabase { name: format!("nobody-has-{n}") };
-                drop(client.change(change).await);
+                drop(client.admin().change_metadata(change).await);
             }
             Op::Push => {
                 if let Ok(pending) = self.writer.push(&point).await
@@ -307,7 +313,7 @@ impl Scene {
         }
         let mut marked = BTreeSet::new();
         for node in cluster.ids() {
-            let marks = self.client.marks(node, SECOND).await.unwrap();
+            let marks = self.client.admin().repair_marks(node, SECOND).await.unwrap();
             marked.extend(marks.iter().map(|mark| mark.owner));
         }
         for (node, text) in exports(&self.client, "db", &cluster.ids()).await {
@@ -322,7 +328,7 @@ impl Scene {
 /// Waits until a client of three nodes holds only what it needs while it is idle.
 async fn holds_nothing(client: &Client, what: &str) {
     wait_for(&format!("{what}: nothing is held"), TIME_LIMIT, async || {
-        let usage = client.usage();
+        let usage = client.admin().usage();
         let mut streams = 0;
         for peer in &usage.peers {
             let held = peer.connection.ok_or(format!("{peer:?}"))?;
@@ -372,7 +378,7 @@ async fn narrow(seed: u64) -> Cluster {
 
 /// The ids of the connections. A reconnect changes the id.
 fn connections(client: &Client) -> Vec<u64> {
-    let peers = client.usage().peers;
+    let peers = client.admin().usage().peers;
     let number = |state: &PeerState| match state {
         PeerState::Up(connection) => connection.stable_id(),
         other => panic!("{other:?}"),

@@ -3,8 +3,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Client, ClientConfig, Code, NodeId, Point, Spool, Writer, WriterConfig};
-use quorate_node::{disk::MemoryDisk, executor::Executor};
+use quorate_client::{
+    Client, Point, Writer, admin::NodeId, config::ClientConfig, error::Code, spool::Spool,
+    writer::WriterConfig,
+};
+use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,

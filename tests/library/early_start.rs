@@ -4,10 +4,15 @@
 use std::{sync::Arc, time::Duration};
 
 use quorate_client::{
-    Client, ClientConfig, Code, NodeId, PolicyOptions, Pushed, Role, Spool, Writer, WriterConfig,
-    certs::UnixTime,
+    Client, Writer,
+    admin::{NodeId, PolicyOptions},
+    certs::{Role, UnixTime},
+    config::ClientConfig,
+    error::Code,
+    spool::Spool,
+    writer::{Pushed, WriterConfig},
 };
-use quorate_node::{disk::MemoryDisk, executor::Executor};
+use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,
@@ -113,7 +118,7 @@ fn a_writer_creates_its_database_only_once_and_only_as_an_admin() {
         let writer = creating(&admin);
         writer.write(&sample(1, 0)).await.unwrap();
         creating(&app).write(&sample(1, 1)).await.unwrap();
-        admin.drop_database("db").await.unwrap();
+        admin.admin().drop_database("db").await.unwrap();
         assert_eq!(writer.write(&sample(1, 2)).await.unwrap_err().code, Code::DatabaseNotFound);
         app.close().await;
         cluster.finish().await;

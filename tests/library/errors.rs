@@ -4,8 +4,9 @@
 use std::{error::Error as _, sync::Arc, time::Duration};
 
 use quorate_client::{
-    Client, ClientConfig, Error, Level, Point, Query, ToPoint, WriteOptions,
+    Client, Error, Level, Point, Query, ToPoint, WriteOptions,
     admin::PolicyOptions,
+    config::ClientConfig,
     error::{Blocked, Code, SpoolError},
     read::Row,
     spool::Spool,
@@ -13,8 +14,8 @@ use quorate_client::{
     writer::{Pushed, WriterConfig},
 };
 use quorate_influxql::InfluxQl;
-use quorate_node::{disk::MemoryDisk, executor::Executor};
 use quorate_protocol::id::NodeId;
+use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::{Cluster, client_host},
     limit::simulated,

@@ -5,7 +5,7 @@
 
 use std::{cell::RefCell, io::Cursor, time::Duration};
 
-use quorate_client::SubscribeOptions;
+use quorate_client::subscribe::SubscribeOptions;
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,

@@ -4,8 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt};
 use quorate_client::{
-    Client, ClientConfig, Query, WriteOptions,
+    Client, Query, WriteOptions,
     admin::PolicyOptions,
+    config::ClientConfig,
     read::Row,
     spool::Spool,
     subscribe::SubscribeOptions,
@@ -13,8 +14,8 @@ use quorate_client::{
     writer::WriterConfig,
 };
 use quorate_influxql::{Engine, InfluxQl, Limits};
-use quorate_node::{disk::MemoryDisk, executor::Executor};
 use quorate_protocol::id::NodeId;
+use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,

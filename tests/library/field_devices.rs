@@ -5,16 +5,18 @@ use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use quorate_certs::{Authority, Bearer, Config, Existing, Invitation, Role, Roles, UnixTime};
 use quorate_client::{
-    Client, ClientConfig, Env, Level, Point, Pushed, Spool, SpoolError, Writer,
+    Client, Env, Level, Point, Writer,
     admin::PolicyOptions,
-    error::{Blocked, Certainty},
-    writer::WriterConfig,
+    config::ClientConfig,
+    error::{Blocked, Certainty, SpoolError},
+    spool::Spool,
+    writer::{Pushed, WriterConfig},
 };
-use quorate_node::{
+use quorate_protocol::{change::Change, code::Code, grant::Access, id::NodeId};
+use quorate_segment::{
     disk::{Disk, FaultDisk, Keep, MemoryDisk},
     executor::Executor,
 };
-use quorate_protocol::{change::Change, code::Code, grant::Access, id::NodeId};
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::{real, simulated},
@@ -45,7 +47,11 @@ fn points_wait_for_their_database_their_policy_and_the_right_to_write() {
         let grant = async |database: &str, access| {
             let client = "device".to_owned();
             let database = Some(database.to_owned());
-            admin.change(Change::Grant { client, database, access }).await.unwrap();
+            admin
+                .admin()
+                .change_metadata(Change::Grant { client, database, access })
+                .await
+                .unwrap();
         };
         grant("other", Access::ALL).await;
 

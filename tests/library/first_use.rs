@@ -4,9 +4,14 @@
 use std::time::{Duration, SystemTime};
 
 use quorate_client::{
-    Batch, Client, Code, Error, Event, Function, Point, PolicyOptions, Pushed, Query, Role,
-    SeriesName, SubscribeOptions, ToPoint, Value, WriteOptions, WriterConfig, certs::UnixTime,
-    system_time,
+    Batch, Client, Error, Point, Query, ToPoint, WriteOptions,
+    admin::PolicyOptions,
+    certs::{Role, UnixTime},
+    error::Code,
+    read::{Function, SeriesName, system_time},
+    subscribe::{Event, SubscribeOptions},
+    write::Value,
+    writer::{Pushed, WriterConfig},
 };
 use quorate_tests::harness::{cluster::Cluster, limit::simulated, load::EPOCH};
 
@@ -42,7 +47,7 @@ fn an_application_may_be_there_before_its_cluster() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 2501).await;
         let seeds = cluster.seeds();
-        cluster.client().await.create_database("app").await.unwrap();
+        cluster.client().await.admin().create_database("app").await.unwrap();
         for id in cluster.ids() {
             cluster.stop(id).await;
         }
@@ -92,34 +97,35 @@ fn a_database_is_made_once_and_asked_for_at_every_start() {
             replication,
             ..Default::default()
         };
-        client.create_database_with("app", &options(7 * day, Some(1))).await.unwrap();
+        client.admin().create_database_with("app", &options(7 * day, Some(1))).await.unwrap();
         // Whatever it is like; and as it is.
-        client.create_database("app").await.unwrap();
-        client.create_database_with("app", &options(7 * day, None)).await.unwrap();
-        let error = client.create_database_with("app", &options(day, None)).await.unwrap_err();
+        client.admin().create_database("app").await.unwrap();
+        client.admin().create_database_with("app", &options(7 * day, None)).await.unwrap();
+        let error =
+            client.admin().create_database_with("app", &options(day, None)).await.unwrap_err();
         assert_eq!(error.code(), Code::AlreadyExists);
         assert!(error.to_string().contains("retention is 604800s, not 86400s"), "{error}");
-        client.alter_policy("app", "autogen", &options(day, None)).await.unwrap();
-        client.create_database_with("app", &options(day, Some(1))).await.unwrap();
+        client.admin().alter_policy("app", "autogen", &options(day, None)).await.unwrap();
+        client.admin().create_database_with("app", &options(day, Some(1))).await.unwrap();
 
         // Whoever may only write needs no more rights for what is there.
         let now = UnixTime::now();
         let writer = cluster.authority().issue_client_in_memory("writer", Role::Write.into(), now);
         let writer = cluster.client_as(writer.unwrap(), Default::default()).await.unwrap();
-        writer.create_database("app").await.unwrap();
-        let error = writer.create_database("other").await.unwrap_err();
+        writer.admin().create_database("app").await.unwrap();
+        let error = writer.admin().create_database("other").await.unwrap_err();
         assert_eq!(error.code(), Code::Unauthorised);
         assert!(error.to_string().contains("needs a certificate with role admin"), "{error}");
         writer.close().await;
 
-        client.create_policy("app", "raw", &options(day, None)).await.unwrap();
-        client.create_policy("app", "raw", &PolicyOptions::default()).await.unwrap();
-        client.set_default_policy("app", "raw").await.unwrap();
-        client.drop_policy("app", "autogen").await.unwrap();
-        assert_eq!(client.databases().await.unwrap(), ["app"]);
-        client.drop_database("app").await.unwrap();
-        assert!(client.databases().await.unwrap().is_empty());
-        let gone = client.drop_database("app").await;
+        client.admin().create_policy("app", "raw", &options(day, None)).await.unwrap();
+        client.admin().create_policy("app", "raw", &PolicyOptions::default()).await.unwrap();
+        client.admin().set_default_policy("app", "raw").await.unwrap();
+        client.admin().drop_policy("app", "autogen").await.unwrap();
+        assert_eq!(client.admin().databases().await.unwrap(), ["app"]);
+        client.admin().drop_database("app").await.unwrap();
+        assert!(client.admin().databases().await.unwrap().is_empty());
+        let gone = client.admin().drop_database("app").await;
         assert!(matches!(gone, Err(Error::Refused { code: Code::DatabaseNotFound, .. })));
         cluster.finish().await;
     });
@@ -130,7 +136,7 @@ fn a_subscriber_hears_of_the_measurements_it_wants() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 2503).await;
         let client = cluster.client().await;
-        client.create_database("app").await.unwrap();
+        client.admin().create_database("app").await.unwrap();
         let options = SubscribeOptions::default().measurement("cpu");
         let mut followed = client.subscribe_with("app", None, options).await.unwrap();
         let disk = Point::builder("disk").tag("host", "a").field("used", 5_i64);

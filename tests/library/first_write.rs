@@ -31,7 +31,7 @@ fn a_first_write_waits_for_no_timer() {
             let env = cluster.client_env();
             let credentials = cluster.client_credentials("cold");
             let begun = Instant::now();
-            let config = quorate_client::ClientConfig::default();
+            let config = quorate_client::config::ClientConfig::default();
             let client = Client::builder().seeds(&seeds).credentials(credentials);
             let client = client.config(config).env(env).connect().await.unwrap();
             let connected = begun.elapsed();

@@ -32,7 +32,11 @@ fn dry_run(seed: u64, spoil: impl FnOnce(&Path)) -> Report {
         let client = cluster.client().await;
         let name = "autogen".to_owned();
         let policy = PolicySpec { name, duration: DAY, group_duration: DAY, replication: 1 };
-        client.change(Change::CreateDatabase { name: "home".to_owned(), policy }).await.unwrap();
+        client
+            .admin()
+            .change_metadata(Change::CreateDatabase { name: "home".to_owned(), policy })
+            .await
+            .unwrap();
 
         // Accepting the remains of dropped shards must not excuse missing ones.
         let options = ImportOptions::default()

@@ -6,7 +6,7 @@ use quorate_certs::{
     Authority, Bearer, Config, Existing, Folder, Invitation, LoadError, Revocations, Roles, Serial,
     UnixTime,
 };
-use quorate_client::{Client, ClientConfig};
+use quorate_client::{Client, config::ClientConfig};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     cluster::Cluster,

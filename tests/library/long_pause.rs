@@ -10,8 +10,9 @@ use std::{
 };
 
 use quorate_client::{
-    Batch, Client, Env, Level, Query, WriteOptions, config::TransportConfig, env::Clock,
-    pool::PeerState,
+    Batch, Client, Env, Level, Query, WriteOptions,
+    config::TransportConfig,
+    transport::{env::Clock, pool::PeerState},
 };
 use quorate_tests::harness::{
     cluster::Cluster,
@@ -28,7 +29,7 @@ fn batch(n: u64) -> Batch {
 }
 
 fn assert_trusts_all(client: &Client) {
-    let peers = client.usage().peers;
+    let peers = client.admin().usage().peers;
     assert!(peers.iter().all(|peer| matches!(peer.state, PeerState::Up(_))), "{peers:?}");
 }
 
@@ -81,7 +82,7 @@ impl Laptop {
     /// An hour passes without any timer of the client noticing, and its connections end meanwhile.
     fn suspend(&self, client: &Client) {
         self.suspended_ns.fetch_add(3_600_000_000_000, Ordering::Relaxed);
-        for peer in client.usage().peers {
+        for peer in client.admin().usage().peers {
             if let PeerState::Up(connection) = peer.state {
                 connection.close(quorate_protocol::code::Close::Done, "");
             }

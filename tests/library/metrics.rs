@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use quorate_client::{ClientConfig, Query, WriteOptions};
+use quorate_client::{Query, WriteOptions, config::ClientConfig};
 use quorate_protocol::{consistency::Level, id::NodeId};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},

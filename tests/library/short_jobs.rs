@@ -3,8 +3,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Client, ClientConfig, NodeId, Pushed, Spool, blocking};
-use quorate_node::{disk::MemoryDisk, executor::Executor};
+use quorate_client::{
+    Client, admin::NodeId, blocking, config::ClientConfig, spool::Spool, writer::Pushed,
+};
+use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::{real, simulated},

@@ -2,7 +2,7 @@
 
 use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
-use quorate_client::{Client, ClientConfig, Level, WriteOptions};
+use quorate_client::{Client, Level, WriteOptions, config::ClientConfig};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, client_host},
@@ -175,9 +175,12 @@ fn an_idle_client_dials_missing_nodes_seldom_and_at_once_for_a_call() {
             }
             idle(SECOND * 320).await;
             cluster.net().heal_all();
-            let rested = client.up().len();
+            let rested = client.admin().connected_nodes().len();
             idle(SECOND * 15).await;
-            assert_eq!((rested, client.up().len()), (3 - missing.len(), rested));
+            assert_eq!(
+                (rested, client.admin().connected_nodes().len()),
+                (3 - missing.len(), rested)
+            );
             let batch = batch_of(&[sample(0, 1)]);
             client.write("db", &batch, &WriteOptions::at(Level::All)).await.unwrap();
         }

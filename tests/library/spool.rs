@@ -9,16 +9,18 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, Point, Pushed, Spool, SpoolError, WriteOptions, Writer};
-use quorate_node::{
-    disk::{FaultDisk, Keep, MemoryDisk},
-    executor::Executor,
+use quorate_client::{
+    Client, Point, WriteOptions, Writer, error::SpoolError, spool::Spool, writer::Pushed,
 };
 use quorate_protocol::{
     change::{Change, PolicySpec},
     code::Code,
     id::{FieldId, NodeId},
     restore::{RestoreStep, Unfinished},
+};
+use quorate_segment::{
+    disk::{FaultDisk, Keep, MemoryDisk},
+    executor::Executor,
 };
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
@@ -245,7 +247,7 @@ fn points_for_a_database_that_is_being_restored_stay_in_the_spool() {
             policies: vec![policy],
             next_field: FieldId(1),
         };
-        client.change(Change::Restore { step }).await.unwrap();
+        client.admin().change_metadata(Change::Restore { step }).await.unwrap();
 
         let database = Unfinished { name: "db", origin: 7 }.working_name();
         assert!(client.map().database_named(&database).is_some());

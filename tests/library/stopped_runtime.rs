@@ -3,9 +3,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Client, Error, Level, Query, Spool, error::Blocked};
+use quorate_client::{Client, Error, Level, Query, error::Blocked, spool::Spool};
 use quorate_influxql::InfluxQl;
-use quorate_node::{disk::MemoryDisk, executor::Executor};
+use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::real,
@@ -66,7 +66,7 @@ fn every_call_of_a_client_that_outlives_its_runtime_names_the_cause() {
             rows.next().await.unwrap().unwrap_err(),
             subscription.catch_up(TIME_LIMIT).await.unwrap_err(),
             subscription.interruption().unwrap(),
-            client.stored_rows(shard, 0..i64::MAX).unwrap_err(),
+            client.stored_rows(shard, 0..i64::MAX, Level::Quorum).unwrap_err(),
             client.connected(TIME_LIMIT).await.unwrap_err(),
             client.current_map(TIME_LIMIT).await.unwrap_err(),
             client.admin().databases().await.unwrap_err(),

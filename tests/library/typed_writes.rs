@@ -10,8 +10,12 @@ use std::{
 use futures_util::StreamExt;
 use metrics::{counter, gauge, histogram, with_local_recorder};
 use quorate_client::{
-    Client, ClientBuilder, Code, Event, FromRow, Level, LineOptions, Point, Pushed, Query,
-    SubscribeOptions, ToPoint, WriterConfig, blocking, recorder::Recorder,
+    Client, ClientBuilder, FromRow, Level, Point, Query, ToPoint, blocking,
+    error::Code,
+    recorder::Recorder,
+    subscribe::{Event, SubscribeOptions},
+    write::LineOptions,
+    writer::{Pushed, WriterConfig},
 };
 use quorate_node::testing;
 use quorate_tests::harness::{

@@ -8,9 +8,10 @@ use std::{
 };
 
 use quorate_client::{
-    Client, ClientConfig, Query, WriteHistory, WriteOptions,
+    Client, Query, WriteOptions,
+    config::ClientConfig,
     error::Certainty,
-    history::{HistoryEntry, Step},
+    write::{HistoryEntry, Step, WriteHistory},
 };
 use quorate_protocol::{code::Code, consistency::Level, id::NodeId};
 use quorate_tests::harness::{

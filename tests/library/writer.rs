@@ -8,8 +8,11 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, Pending, PushError, Pushed, WriteOptions, Writer, WriterConfig};
-use quorate_node::disk::Keep;
+use quorate_client::{
+    Client, WriteOptions, Writer,
+    error::PushError,
+    writer::{Pending, Pushed, WriterConfig},
+};
 use quorate_protocol::{
     change::{Change, PolicySpec},
     code::Code,
@@ -17,6 +20,7 @@ use quorate_protocol::{
     id::NodeId,
     point::Point,
 };
+use quorate_segment::disk::Keep;
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
     history::Ledger,
@@ -61,7 +65,7 @@ fn pushes_of_many_tasks_travel_together_and_each_hears_of_its_own() {
             replication: 3,
         };
         let change = Change::CreateDatabase { name: "db".to_owned(), policy };
-        client.change(change).await.unwrap();
+        client.admin().change_metadata(change).await.unwrap();
 
         let ledger = Arc::new(Ledger::new());
         let first = [sample(0, 0)];
@@ -355,7 +359,7 @@ fn ten_thousand_tasks_hear_everything_with_one_node_killed_and_one_silent() {
         cluster.net().heal_all();
         cluster.restart(NodeId(2)).await;
         check(&cluster, &client, &ledger).await;
-        assert_eq!(client.usage().budget_bytes, 0);
+        assert_eq!(client.admin().usage().budget_bytes, 0);
         cluster.finish().await;
     });
 }

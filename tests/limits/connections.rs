@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_client::{
     Client,
-    connection::{ConnectError, Dialer},
+    transport::connection::{ConnectError, Dialer},
 };
 use quorate_node::config::NodeConfig;
 use quorate_protocol::{code::Close, id::NodeId, message::Ping};
@@ -118,7 +118,12 @@ fn clients_at_the_limit_do_not_lock_a_restarted_node_out() {
             applications.push(builder.credentials(credentials).connect_lazy().unwrap());
             sleep(Duration::from_millis(100)).await;
         }
-        let connected = || applications.iter().filter(|client| client.up().contains(&NODE)).count();
+        let connected = || {
+            applications
+                .iter()
+                .filter(|client| client.admin().connected_nodes().contains(&NODE))
+                .count()
+        };
         let before = connected();
         assert!(before < 8, "{before}");
 

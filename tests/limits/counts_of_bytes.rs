@@ -6,10 +6,9 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_certs::{Authority, Config as CertsConfig, Role, UnixTime};
-use quorate_client::{Client, ClientConfig, Env, LineOptions, admin::DeleteQuery};
+use quorate_client::{Client, Env, admin::DeleteQuery, config::ClientConfig, write::LineOptions};
 use quorate_node::{
     config::NodeConfig,
-    disk::SystemDisk,
     start::{Node, NodeEnv, StartMode},
 };
 use quorate_protocol::{
@@ -17,11 +16,11 @@ use quorate_protocol::{
     definition::Edit,
     deletion::weight_of,
     grant::Access,
-    hello::MINOR,
     id::NodeId,
     message::Hints,
     select::Condition,
 };
+use quorate_segment::disk::SystemDisk;
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::{real, simulated, soak_or},
@@ -198,7 +197,7 @@ fn the_list_of_hints_names_eight_measurements_of_each() {
         wait_for("a write", TIME_LIMIT, async || put(&client, "default", &lines).await).await;
         assert!(client.settle(TIME_LIMIT).await);
         let mut listed = Vec::new();
-        for holder in client.up() {
+        for holder in client.admin().connected_nodes() {
             let request = Hints { target, quarantined: false, content: false, limit: 0 };
             let mut hints = client.admin().hints(holder, request, TIME_LIMIT).await.unwrap();
             let batch = hints.next().await.and_then(|hint| hint.unwrap().0.batch);
@@ -231,7 +230,7 @@ fn a_cluster_a_node_and_a_client_may_have_names_of_64_bytes() {
         let config = NodeConfig { data: data.path().to_owned(), listen, ..NodeConfig::default() };
         let env = Env::system();
         let disk = Arc::new(SystemDisk);
-        let world = NodeEnv { env, disk, inline: false, minor: MINOR, writers: None };
+        let world = NodeEnv { env, disk, ..NodeEnv::system() };
         let node = Node::start(config, node(64).unwrap(), world, StartMode::Bootstrap);
         let node = node.await.unwrap();
         let builder = Client::builder().seeds([node.addr().to_string()]);

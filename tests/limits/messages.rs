@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_client::{Event, SubscribeOptions, subscribe::Group};
+use quorate_client::subscribe::{Event, Group, SubscribeOptions};
 use quorate_node::config::NodeConfig;
 use quorate_protocol::{
     code::Code,

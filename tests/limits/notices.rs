@@ -125,7 +125,12 @@ fn field_ids_are_reported_and_a_deletion_by_time_takes_none() {
         // A restore takes over the next id of its source.
         let mut metadata = client.admin().export_metadata(TIME_LIMIT).await.unwrap();
         metadata.next_field = FieldId(1_717_986_917);
-        client.admin().begin_restore(&metadata, &metadata.databases[0], "copy", 1).await.unwrap();
+        client
+            .admin()
+            .begin_restores(&metadata, &[(&metadata.databases[0], "copy", 1)])
+            .await
+            .unwrap()
+            .remove(0);
         expect_notice(&client, "limit_field_ids", &[]).await;
         for _ in 0..3 {
             put(&client, "default", "top v=1 1").await.unwrap();

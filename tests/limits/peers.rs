@@ -12,8 +12,10 @@ use quorate_certs::{Credentials, SERVER_NAME};
 use quorate_client::{
     Client, Point, WriteOptions,
     config::TransportConfig,
-    connection::Dialer,
-    lane::framed::{FrameReader, FrameWriter},
+    transport::{
+        connection::Dialer,
+        lane::framed::{FrameReader, FrameWriter},
+    },
 };
 use quorate_node::config::NodeConfig;
 use quorate_protocol::{

@@ -171,7 +171,7 @@ fn a_node_that_moved_while_the_leader_changed_comes_back() {
         sleep(Duration::from_secs(8)).await;
         cluster.restart(lead).await;
         let zone = Some("other".to_owned());
-        client.change(Change::SetZone { node: lead, zone }).await.unwrap();
+        client.admin().change_metadata(Change::SetZone { node: lead, zone }).await.unwrap();
         cluster.restart(moves).await;
         says(&client, moves, &addr(elsewhere(moves))).await;
         whole(&client, &cluster.ids(), &ledger).await;
@@ -202,7 +202,11 @@ fn a_mistyped_address_is_named_and_costs_nothing_and_its_correction_counts() {
         cluster.restart(THREE).await;
         says(&client, THREE, &wrong).await;
         wait_for("a notice", Duration::from_secs(60), async || {
-            let report = client.survey(Duration::from_secs(2)).await.map_err(|e| e.to_string())?;
+            let report = client
+                .admin()
+                .cluster_status(Duration::from_secs(2))
+                .await
+                .map_err(|e| e.to_string())?;
             let notices = report.members.iter().filter_map(|(_, said)| said.as_ref().ok());
             let notices: Vec<_> = notices.flat_map(|said| said.notices.clone().unwrap()).collect();
             let named = |detail: &str| detail.contains("n3") && detail.contains("--advertise");
@@ -233,7 +237,11 @@ fn a_node_that_joins_with_a_mistyped_address_is_a_member_and_can_be_corrected() 
         advertised.lock().unwrap().insert(four, addr(Ipv4Addr::new(10, 0, 9, 9)));
         assert_eq!(cluster.join().await, four);
         wait_for("its answer", RECOVERY_TIMEOUT, async || {
-            let report = client.survey(Duration::from_secs(2)).await.map_err(|e| e.to_string())?;
+            let report = client
+                .admin()
+                .cluster_status(Duration::from_secs(2))
+                .await
+                .map_err(|e| e.to_string())?;
             let said = report.members.iter().find(|(node, _)| *node == four);
             let status = said.ok_or("no member")?.1.as_ref().map_err(Clone::clone)?;
             if status.status.leader.is_some() { Ok(()) } else { Err("no leader".to_owned()) }

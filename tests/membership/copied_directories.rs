@@ -5,8 +5,7 @@
 use std::{net::Ipv4Addr, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::{Client, Query, WriteOptions, connection::RequestError};
-use quorate_node::disk::Disk;
+use quorate_client::{Client, Query, WriteOptions, transport::connection::RequestError};
 use quorate_protocol::{
     change::Change,
     code::Code,
@@ -15,6 +14,7 @@ use quorate_protocol::{
     map::ClusterMap,
     message::{Fence, HintAction, HintsDo, Notice, RaftRole, Scan},
 };
+use quorate_segment::disk::Disk;
 use quorate_tests::harness::{
     cluster::{Cluster, Image, Plan, host},
     disk::Keep,
@@ -37,7 +37,7 @@ const FOUR: NodeId = NodeId(4);
 
 /// The notices of the members that answer.
 async fn notices(client: &Client) -> Vec<(NodeId, Notice)> {
-    let report = client.survey(Duration::from_secs(2)).await.unwrap();
+    let report = client.admin().cluster_status(Duration::from_secs(2)).await.unwrap();
     let said = report.members.into_iter().filter_map(|(node, said)| Some((node, said.ok()?)));
     let of = |(node, said): (NodeId, quorate_protocol::message::MemberReport)| {
         said.notices.unwrap_or_default().into_iter().map(move |notice| (node, notice))
@@ -111,8 +111,8 @@ fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
         // The node gets no new id while two of five members are silent. They have no vote.
         let silent = [cluster.join().await, cluster.join().await];
         for node in silent {
-            client.change(Change::SetVoting { node, votes: false }).await.unwrap();
-            let role = async || client.node_status(node, TIME_LIMIT).await.unwrap().role;
+            client.admin().change_metadata(Change::SetVoting { node, votes: false }).await.unwrap();
+            let role = async || client.admin().node_status(node, TIME_LIMIT).await.unwrap().role;
             wait_until("a demotion", async || role().await == RaftRole::Learner).await;
         }
         wait_healthy(&client, &cluster.ids()).await;
@@ -145,7 +145,7 @@ fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
         let options = WriteOptions::at(Level::All);
         write(&client, "db", &[sample(3, 0)], &options, &ledger).await.unwrap();
         // And its replicas do not pass for sound.
-        let report = client.survey(Duration::from_secs(2)).await.unwrap();
+        let report = client.admin().cluster_status(Duration::from_secs(2)).await.unwrap();
         let (_, own) = report.members.iter().find(|(node, _)| *node == THREE).unwrap();
         assert!(own.as_ref().unwrap().lacking.iter().any(|lacks| lacks.owner == THREE));
 
@@ -263,7 +263,7 @@ async fn put_back(seed: u64) -> (Cluster, Client, Ledger) {
 
     for target in [ONE, TWO] {
         let drop = HintsDo { target, action: HintAction::Drop, shard: None, force_any: false };
-        client.hints_do(THREE, drop, TIME_LIMIT).await.unwrap();
+        client.admin().retry_or_drop_hints(THREE, drop, TIME_LIMIT).await.unwrap();
     }
 
     cluster.stop(THREE).await;
@@ -343,9 +343,9 @@ fn two_voters_go_on_although_one_has_an_old_directory() {
 
         // A leader that starts again goes on without an election. So the first node hands over.
         for (votes, role) in [(false, RaftRole::Learner), (true, RaftRole::Follower)] {
-            client.change(Change::SetVoting { node: ONE, votes }).await.unwrap();
+            client.admin().change_metadata(Change::SetVoting { node: ONE, votes }).await.unwrap();
             wait_for("its new role", TIME_LIMIT, async || {
-                let now = client.node_status(ONE, TIME_LIMIT).await.unwrap().role;
+                let now = client.admin().node_status(ONE, TIME_LIMIT).await.unwrap().role;
                 if now == role { Ok(()) } else { Err(format!("{now:?}")) }
             })
             .await;
@@ -353,7 +353,10 @@ fn two_voters_go_on_although_one_has_an_old_directory() {
 
         // Each hears how far the other's directory reaches.
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(client.node_status(TWO, TIME_LIMIT).await.unwrap().role, RaftRole::Leader);
+        assert_eq!(
+            client.admin().node_status(TWO, TIME_LIMIT).await.unwrap().role,
+            RaftRole::Leader
+        );
 
         cluster.stop(ONE).await;
         cluster.stop(TWO).await;

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, ClientConfig, Point, WriteOptions, admin::Dialler};
+use quorate_client::{Client, Point, WriteOptions, admin::Dialler, config::ClientConfig};
 use quorate_node::start::StandIn;
 use quorate_protocol::id::NodeId;
 use quorate_status::Snapshot;

@@ -21,10 +21,10 @@ use quorate_certs::{Authority, Config, Role, UnixTime};
 use quorate_client::{Client, Env, WriteOptions};
 use quorate_node::{
     config::NodeConfig,
-    disk::{Disk, FaultDisk, Keep, MemoryDisk},
     start::{Node, NodeEnv, StartError, StartMode},
 };
-use quorate_protocol::{code::Code, hello::MINOR, id::NodeId};
+use quorate_protocol::{code::Code, id::NodeId};
+use quorate_segment::disk::{Disk, FaultDisk, Keep, MemoryDisk};
 use quorate_tests::harness::{
     cluster::{client_host, host},
     history::Ledger,
@@ -118,8 +118,7 @@ impl World {
             env: self.env(host(NodeId(machine.number))),
             disk,
             inline: true,
-            minor: MINOR,
-            writers: None,
+            ..NodeEnv::system()
         };
         Node::start(config, credentials.unwrap(), world, mode)
     }
@@ -492,7 +491,7 @@ fn a_second_cluster_takes_no_writes_once_it_has_met_the_first() {
         .await;
         assert_eq!(error.code(), Code::Unavailable);
         assert!(error.to_string().contains("write to the original one"), "{error}");
-        let report = other.survey(Duration::from_secs(2)).await.unwrap();
+        let report = other.admin().cluster_status(Duration::from_secs(2)).await.unwrap();
         let notices = report.members[0].1.as_ref().unwrap().notices.clone().unwrap();
         let notice = notices.iter().find(|notice| notice.kind == "older_cluster").unwrap();
         assert!(
@@ -502,10 +501,10 @@ fn a_second_cluster_takes_no_writes_once_it_has_met_the_first() {
 
         // A client of the first cluster accepts nothing from the second.
         assert_ne!(other.map().cluster, scene.client.map().cluster);
-        let both = async || scene.client.up().len() == 2;
+        let both = async || scene.client.admin().connected_nodes().len() == 2;
         wait_until("connections to the first cluster", both).await;
         scene.write(1).await;
-        assert_eq!(scene.client.up(), ALL[1..]);
+        assert_eq!(scene.client.admin().connected_nodes(), ALL[1..]);
         other.close().await;
         second.shutdown().await;
         scene.finish().await;
@@ -525,7 +524,7 @@ fn a_client_with_seeds_of_two_clusters_stays_with_one() {
             let client = world.client(&seeds).await;
             let own = world.client(&[home]).await;
             assert_eq!(client.map().cluster, own.map().cluster);
-            assert_eq!(client.foreign_seeds(), [addr(3 - home).to_string()]);
+            assert_eq!(client.admin().foreign_seeds(), [addr(3 - home).to_string()]);
             create_database(&client, "db", 1).await;
             assert!(
                 own.map().database_named("db").is_some() || {

@@ -77,7 +77,7 @@ fn a_kill_amid_joining_leaving_or_voting_leaves_one_state_behind() {
             };
             let asked = change.clone().map(|change| {
                 let client = client.clone();
-                tokio::spawn(async move { client.change(change).await })
+                tokio::spawn(async move { client.admin().change_metadata(change).await })
             });
 
             // The victim is the guest in every other round, and otherwise each of the first nodes
@@ -109,7 +109,7 @@ fn a_kill_amid_joining_leaving_or_voting_leaves_one_state_behind() {
                 let _ = asked.await.unwrap();
                 // The guest has become an owner, and cannot leave before the owners have agreed.
                 wait_for("the change", TIME_LIMIT, async || {
-                    match client.change(change.clone()).await {
+                    match client.admin().change_metadata(change.clone()).await {
                         Err(error) if error.to_string().contains("cannot leave yet") => {
                             Err(error.to_string())
                         }

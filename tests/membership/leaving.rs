@@ -79,7 +79,7 @@ fn hints_for_a_node_that_is_removed_go_to_the_owners_that_stay() {
         let before = queues(&client, &live).await.unwrap();
         let waiting = sum(&before, |_, target| target == FOUR).pending;
         assert_eq!(waiting, 120, "{before:?}");
-        client.change(Change::LeaveNode { node: FOUR }).await.unwrap();
+        client.admin().change_metadata(Change::LeaveNode { node: FOUR }).await.unwrap();
         wait_drained(&client, &live).await;
         let after = queues(&client, &live).await.unwrap();
         let gone = sum(&after, |_, target| target == FOUR);
@@ -135,10 +135,10 @@ fn a_node_that_leaves_hands_on_its_marks_for_an_owner_that_is_down() {
         let marked = connection.request(&mark, Bytes::new(), Instant::now() + TIME_LIMIT).await;
         assert_eq!(marked.unwrap().0.answer.error, None);
 
-        client.change(Change::LeaveNode { node: FOUR }).await.unwrap();
+        client.admin().change_metadata(Change::LeaveNode { node: FOUR }).await.unwrap();
         cluster.retire(FOUR).await;
-        let mut marks = client.marks(ONE, TIME_LIMIT).await.unwrap();
-        marks.extend(client.marks(TWO, TIME_LIMIT).await.unwrap());
+        let mut marks = client.admin().repair_marks(ONE, TIME_LIMIT).await.unwrap();
+        marks.extend(client.admin().repair_marks(TWO, TIME_LIMIT).await.unwrap());
 
         // The re-replication marks that owner too, but for all times of the group.
         marks.retain(|mark| (mark.from, mark.to) == (EPOCH, EPOCH));
@@ -176,7 +176,7 @@ fn a_node_stays_while_no_other_takes_its_hint_or_its_mark() {
                 cluster.disk(node).only(HANDOFF);
                 cluster.disk(node).set_room(Some(0));
             }
-            client.change(Change::LeaveNode { node: FOUR }).await.unwrap();
+            client.admin().change_metadata(Change::LeaveNode { node: FOUR }).await.unwrap();
             let left = timeout(Duration::from_secs(5), cluster.node(FOUR).left()).await;
             assert!(left.is_err(), "the node has left; it had a hint: {has_hint}");
 
@@ -223,7 +223,7 @@ fn how_often_a_node_asks_whether_it_has_left_is_set() {
         let mut cluster = Cluster::simulated_with(plan, 519).await;
         let client = cluster.client().await;
         cluster.stop(THREE).await;
-        client.change(Change::LeaveNode { node: THREE }).await.unwrap();
+        client.admin().change_metadata(Change::LeaveNode { node: THREE }).await.unwrap();
         // Waits until Raft has removed the node, and sends it nothing more.
         sleep(Duration::from_secs(20)).await;
         let begun = Instant::now();
@@ -254,7 +254,7 @@ fn a_hint_that_no_owner_takes_holds_up_none_that_go_to_the_owners_that_stay() {
         }
         // Behind it.
         write_some(&client, 2, &ledger).await;
-        client.change(Change::LeaveNode { node: FOUR }).await.unwrap();
+        client.admin().change_metadata(Change::LeaveNode { node: FOUR }).await.unwrap();
         let all = wait_drained(&client, &live).await;
         assert_eq!(all.quarantined, 3, "{all:?}");
         let after = queues(&client, &live).await.unwrap();
@@ -275,11 +275,11 @@ fn a_holder_that_leaves_while_its_target_is_down_leaves_no_hint_behind() {
         let before = queues(&client, &live).await.unwrap();
         let held = sum(&before, |holder, _| holder == FOUR).pending;
         assert!(held > 0, "{before:?}");
-        let handed = client.hand_on(FOUR, Duration::from_secs(60)).await.unwrap();
+        let handed = client.admin().transfer_hints(FOUR, Duration::from_secs(60)).await.unwrap();
         assert_eq!((handed.moved, handed.pending), (held, 0));
         // The node hands these further hints on by itself.
         write_some(&client, 2, &ledger).await;
-        client.change(Change::LeaveNode { node: FOUR }).await.unwrap();
+        client.admin().change_metadata(Change::LeaveNode { node: FOUR }).await.unwrap();
         write_some(&client, 3, &ledger).await;
         let left = timeout(TIME_LIMIT, cluster.node(FOUR).left()).await;
         assert!(left.is_ok(), "it does not stop");
@@ -306,7 +306,7 @@ fn the_leader_may_leave_and_votes_follow_promote_and_demote() {
         let ledger = Ledger::new();
         write_some(&client, 1, &ledger).await;
         let lead = leader(&client, &cluster.ids()).await;
-        client.change(Change::LeaveNode { node: lead }).await.unwrap();
+        client.admin().change_metadata(Change::LeaveNode { node: lead }).await.unwrap();
         let left = timeout(TIME_LIMIT, cluster.node(lead).left()).await;
         assert!(left.is_ok(), "it does not stop");
         cluster.stop(lead).await;
@@ -317,7 +317,7 @@ fn the_leader_may_leave_and_votes_follow_promote_and_demote() {
 
         let next = leader(&client, &stay).await;
         for (votes, state) in [(false, NodeState::NonVoter), (true, NodeState::Active)] {
-            client.change(Change::SetVoting { node: next, votes }).await.unwrap();
+            client.admin().change_metadata(Change::SetVoting { node: next, votes }).await.unwrap();
             assert_eq!(client.map().node(next).unwrap().state, state);
             wait_for("the vote", TIME_LIMIT, async || {
                 let all = statuses(&client, &stay).await?;
@@ -352,9 +352,9 @@ fn writes_go_on_while_an_owner_leaves() {
             writer.acked(20).await;
         }
 
-        let handed = client.hand_on(FOUR, Duration::from_secs(60)).await.unwrap();
+        let handed = client.admin().transfer_hints(FOUR, Duration::from_secs(60)).await.unwrap();
         assert_eq!(handed.pending, 0);
-        client.change(Change::LeaveNode { node: FOUR }).await.unwrap();
+        client.admin().change_metadata(Change::LeaveNode { node: FOUR }).await.unwrap();
         let left = timeout(TIME_LIMIT, cluster.node(FOUR).left()).await;
         assert!(left.is_ok(), "it does not stop");
         cluster.stop(FOUR).await;
@@ -395,7 +395,7 @@ fn a_node_that_ends_amid_a_change_of_members_leaves_one_state_behind() {
             let asked = tokio::spawn({
                 let client = client.clone();
                 let change = change.clone();
-                async move { client.change(change).await }
+                async move { client.admin().change_metadata(change).await }
             });
 
             sleep(Duration::from_millis(round * 13 % 90)).await;
@@ -407,7 +407,7 @@ fn a_node_that_ends_amid_a_change_of_members_leaves_one_state_behind() {
 
             // A change with an unknown outcome may be repeated.
             let _ = asked.await.unwrap();
-            client.change(change.clone()).await.unwrap();
+            client.admin().change_metadata(change.clone()).await.unwrap();
             let stay: Vec<NodeId> = match change {
                 Change::LeaveNode { node } => {
                     cluster.ids().into_iter().filter(|id| *id != node).collect()
@@ -460,7 +460,11 @@ fn node_ctl_lets_nodes_leave_and_says_what_to_do_otherwise() {
         };
 
         refused(&cluster, &["node-ctl", "leave", "n3", "--yes"], "only replica of 1 shard\n").await;
-        client.change(Change::DropDatabase { name: "single".to_owned() }).await.unwrap();
+        client
+            .admin()
+            .change_metadata(Change::DropDatabase { name: "single".to_owned() })
+            .await
+            .unwrap();
         refused(&cluster, &["node-ctl", "remove", "n3"], "--yes").await;
         refused(&cluster, &["node-ctl", "remove", "n3", "--yes"], "node-ctl leave n3").await;
 
@@ -525,7 +529,7 @@ fn a_node_that_leaves_takes_no_last_copy_with_it() {
         // An operator has dropped the hints that would bring the points to the other owners.
         for target in [ONE, TWO] {
             let drop = HintsDo { target, action: HintAction::Drop, shard: None, force_any: false };
-            client.hints_do(THREE, drop, TIME_LIMIT).await.unwrap();
+            client.admin().retry_or_drop_hints(THREE, drop, TIME_LIMIT).await.unwrap();
         }
         for node in [ONE, TWO] {
             cluster.restart(node).await;
@@ -554,7 +558,7 @@ fn a_node_that_has_left_takes_no_live_writes_of_clients_that_have_not_heard_of_i
             let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
             let connection = raw.connect(&old, leaves).await;
 
-            client.change(Change::LeaveNode { node: leaves }).await.unwrap();
+            client.admin().change_metadata(Change::LeaveNode { node: leaves }).await.unwrap();
             let left = Instant::now();
             let mut n = 0;
             let code = loop {
@@ -596,19 +600,20 @@ fn a_library_user_cannot_make_a_node_leave_with_the_last_copy() {
         write(&client, "db", &[sample(0, 1)], &one, &ledger).await.unwrap();
         assert!(client.settle(TIME_LIMIT).await);
 
-        let refused = client.change(Change::LeaveNode { node: THREE }).await.unwrap_err();
+        let refused =
+            client.admin().change_metadata(Change::LeaveNode { node: THREE }).await.unwrap_err();
         assert!(refused.to_string().contains("none of its other replicas is up"), "{refused}");
 
         for target in [ONE, TWO] {
             let drop = HintsDo { target, action: HintAction::Drop, shard: None, force_any: false };
-            client.hints_do(THREE, drop, TIME_LIMIT).await.unwrap();
+            client.admin().retry_or_drop_hints(THREE, drop, TIME_LIMIT).await.unwrap();
         }
         for node in [ONE, TWO] {
             cluster.restart(node).await;
         }
         wait_healthy(&client, &cluster.ids()).await;
 
-        client.change(Change::LeaveNode { node: THREE }).await.unwrap();
+        client.admin().change_metadata(Change::LeaveNode { node: THREE }).await.unwrap();
         ledger.check(&exports(&client, "db", &[ONE, TWO]).await).assert_whole();
         cluster.finish().await;
     });
@@ -628,12 +633,12 @@ fn a_node_does_not_leave_while_the_other_owner_of_a_shard_cannot_pull_from_it() 
         cluster.net().partition(host(TWO), host(THREE));
         sleep(Duration::from_secs(30)).await;
         let leave = Change::LeaveNode { node: THREE };
-        let refused = client.change(leave.clone()).await.unwrap_err();
+        let refused = client.admin().change_metadata(leave.clone()).await.unwrap_err();
         assert!(refused.to_string().contains("n3 may be the only node"), "{refused}");
 
         cluster.net().heal_all();
         sleep(Duration::from_secs(30)).await;
-        client.change(leave).await.unwrap();
+        client.admin().change_metadata(leave).await.unwrap();
         cluster.finish().await;
     });
 }
@@ -657,7 +662,8 @@ fn a_stopped_member_does_not_let_a_node_leave_with_the_last_copy() {
 
         cluster.stop(FOUR).await;
         sleep(Duration::from_secs(10)).await;
-        let refused = client.change(Change::LeaveNode { node: last }).await.unwrap_err();
+        let refused =
+            client.admin().change_metadata(Change::LeaveNode { node: last }).await.unwrap_err();
         assert!(refused.to_string().contains("none of its other replicas is up"), "{refused}");
         cluster.finish().await;
     });

@@ -142,7 +142,7 @@ fn an_old_majority_that_comes_back_by_itself_ends_when_it_meets_the_new_cluster(
 /// Waits until one of the first two nodes leads the other.
 async fn wait_healthy_pair(client: &Client) {
     wait_for("a leader of two", Duration::from_secs(60), async || {
-        let status = client.node_status(ONE, Duration::from_secs(1)).await;
+        let status = client.admin().node_status(ONE, Duration::from_secs(1)).await;
         let status = status.map_err(|error| error.to_string())?;
         status.leader.map(drop).ok_or_else(|| "none".to_owned())
     })
@@ -179,7 +179,7 @@ fn the_command_gets_a_cluster_out_of_a_lost_majority() {
         // The node has closed its connections to start afresh, and a write does not wait for the
         // client's next dial.
         wait_for("the client to follow the recovery", Duration::from_secs(30), async || {
-            let status = client.node_status(THREE, Duration::from_secs(1)).await;
+            let status = client.admin().node_status(THREE, Duration::from_secs(1)).await;
             let status = status.map_err(|error| error.to_string())?;
             (status.leader == Some(THREE)).then_some(()).ok_or_else(|| "no leader".to_owned())
         })

@@ -7,8 +7,8 @@ use quorate_client::{
     Client,
     admin::{Access, Change, GrantScope, TokenRights},
 };
-use quorate_node::disk::Keep;
 use quorate_protocol::id::NodeId;
+use quorate_segment::disk::Keep;
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,

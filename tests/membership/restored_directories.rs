@@ -10,13 +10,14 @@ use std::{
 
 use bytes::Bytes;
 use quorate_client::{Client, WriteOptions};
-use quorate_node::{StartError, StartMode, disk::Disk};
+use quorate_node::{StartError, StartMode};
 use quorate_protocol::{
     consistency::Level,
     id::NodeId,
     map::ClusterMap,
     message::{Recover, RecoverStep, Recovery},
 };
+use quorate_segment::disk::Disk;
 use quorate_tests::harness::{
     cluster::{Cluster, Image, Plan},
     history::Ledger,
@@ -132,7 +133,7 @@ impl World {
         wait_for(&format!("a healthy cluster after {after}"), 3 * TIME_LIMIT, async || {
             cluster.renew().await;
             healthy(client, &cluster.ids()).await?;
-            let report = client.survey(Duration::from_secs(2)).await;
+            let report = client.admin().cluster_status(Duration::from_secs(2)).await;
             for (node, said) in report.map_err(|error| error.to_string())?.members {
                 let said = said.map_err(|why| format!("node {node}: {why}"))?;
                 if !said.lacking.is_empty() || said.notices.iter().any(|all| !all.is_empty()) {
@@ -169,7 +170,7 @@ impl World {
 fn small_files(cluster: &Cluster, node: NodeId) -> Vec<PathBuf> {
     let data = cluster.data(node);
     let mut files = cluster.memory(node).paths();
-    files.retain(|path| quorate_node::segment::name::parse(&name_of(path)).is_none());
+    files.retain(|path| quorate_segment::name::parse(&name_of(path)).is_none());
     // A stop removes the file `running`.
     files.retain(|path| !path.starts_with(data.join("journal")) && !path.ends_with("running"));
     files.extend(["LOCK", "reset.key", META].map(|name| data.join(name)));

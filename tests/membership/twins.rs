@@ -40,7 +40,8 @@ fn data_of_copy(cluster: &Cluster, node: NodeId) -> PathBuf {
 /// Waits for a notice of two processes, and returns its text.
 async fn two_processes(client: &Client) -> String {
     wait_for("the notice", TIME_LIMIT, async || {
-        let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
+        let report =
+            client.admin().cluster_status(TIME_LIMIT).await.map_err(|error| error.to_string())?;
         let reports = report.members.into_iter().filter_map(|(_, report)| report.ok());
         let mut notices = reports.flat_map(|report| report.notices.unwrap_or_default());
         let found = notices.find(|notice| notice.kind == "two_processes");

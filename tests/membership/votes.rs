@@ -112,14 +112,14 @@ fn a_vote_is_not_taken_while_the_others_have_no_majority_and_the_order_that_work
             for node in [ONE, TWO] {
                 for change in [Change::LeaveNode { node }, Change::SetVoting { node, votes: false }]
                 {
-                    let why = refused(client.change(change).await);
+                    let why = refused(client.admin().change_metadata(change).await);
                     assert!(why.contains("n3 is down"), "{why}");
                     assert!(why.contains("quorate node-ctl remove n3"), "{why}");
                 }
             }
             create_database(&client, "still", 2).await;
-            client.change(Change::LeaveNode { node: THREE }).await.unwrap();
-            client.change(Change::LeaveNode { node: TWO }).await.unwrap();
+            client.admin().change_metadata(Change::LeaveNode { node: THREE }).await.unwrap();
+            client.admin().change_metadata(Change::LeaveNode { node: TWO }).await.unwrap();
             assert!(has_left(&cluster, TWO, TIME_LIMIT).await, "it does not stop");
             cluster.stop(TWO).await;
             create_database(&client, "alone", 1).await;
@@ -147,7 +147,7 @@ fn who_leaves_votes_until_the_others_have_agreed_to_go_on_without_it() {
 
             let asked = tokio::spawn({
                 let client = client.clone();
-                async move { client.change(Change::LeaveNode { node: leaves }).await }
+                async move { client.admin().change_metadata(Change::LeaveNode { node: leaves }).await }
             });
             sleep(Duration::from_millis(8 + round / 2 * 6)).await;
             cluster.crash(stays, Keep::Synced);
@@ -160,7 +160,7 @@ fn who_leaves_votes_until_the_others_have_agreed_to_go_on_without_it() {
 
             cluster.restart(stays).await;
             let _ = asked.await.unwrap();
-            client.change(Change::LeaveNode { node: leaves }).await.unwrap();
+            client.admin().change_metadata(Change::LeaveNode { node: leaves }).await.unwrap();
             if !left {
                 left = has_left(&cluster, leaves, TIME_LIMIT).await;
                 assert!(left, "it does not stop");
@@ -190,10 +190,10 @@ enum Farewell {
 async fn take_vote(client: &Client, node: NodeId, farewell: Farewell) {
     match farewell {
         Farewell::Leave => {
-            client.change(Change::LeaveNode { node }).await.unwrap();
+            client.admin().change_metadata(Change::LeaveNode { node }).await.unwrap();
         }
         Farewell::Demotion => {
-            client.change(Change::SetVoting { node, votes: false }).await.unwrap();
+            client.admin().change_metadata(Change::SetVoting { node, votes: false }).await.unwrap();
         }
         Farewell::Drain => {
             client.admin().wish(Wish::Drain { node, leave: true }).await.unwrap();
@@ -230,7 +230,7 @@ fn a_node_may_be_stopped_as_soon_as_its_leave_demotion_or_drain_has_succeeded() 
 
 /// The texts of the notices on too few voters, from all members.
 async fn few_voters_notices(client: &Client) -> Vec<String> {
-    let report = client.survey(TIME_LIMIT).await.unwrap();
+    let report = client.admin().cluster_status(TIME_LIMIT).await.unwrap();
     let answers = report.members.into_iter().map(|(_, answer)| answer.unwrap());
     let notices = answers.flat_map(|answer| answer.notices.unwrap_or_default());
     notices.filter(|notice| notice.kind == "few_voters").map(|notice| notice.detail).collect()
@@ -241,16 +241,20 @@ fn a_leave_after_a_demotion_names_the_promotion_that_lets_three_nodes_survive_a_
     simulated(async {
         let mut cluster = Cluster::simulated(4, 577).await;
         let client = cluster.client().await;
-        client.change(Change::SetVoting { node: TWO, votes: false }).await.unwrap();
+        client
+            .admin()
+            .change_metadata(Change::SetVoting { node: TWO, votes: false })
+            .await
+            .unwrap();
         assert_eq!(few_voters_notices(&client).await, [""; 0]);
 
-        client.change(Change::LeaveNode { node: NodeId(4) }).await.unwrap();
+        client.admin().change_metadata(Change::LeaveNode { node: NodeId(4) }).await.unwrap();
         cluster.retire(NodeId(4)).await;
         let notices = few_voters_notices(&client).await;
         assert_eq!(notices.len(), 1, "{notices:?}");
         assert!(notices[0].ends_with("run 'quorate node-ctl promote n2'"), "{notices:?}");
 
-        client.change(Change::SetVoting { node: TWO, votes: true }).await.unwrap();
+        client.admin().change_metadata(Change::SetVoting { node: TWO, votes: true }).await.unwrap();
         wait_healthy(&client, &[ONE, TWO, THREE]).await;
         assert_eq!(few_voters_notices(&client).await, [""; 0]);
 

@@ -15,7 +15,7 @@ use futures_util::{
     future::{BoxFuture, join_all},
     stream,
 };
-use quorate_client::{Batch, ClusterMap, Level, Point, Query, read::SeriesWindows};
+use quorate_client::{Batch, Level, Point, Query, admin::ClusterMap, read::SeriesWindows};
 use quorate_influxql::{
     Bound, Context, Engine, Error, Limit, Limits, Memory, parse,
     source::{Items, Source},

@@ -8,8 +8,7 @@ use std::{fs, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
-use quorate_client::{Client, Spool, connection::Connection};
-use quorate_node::{disk::MemoryDisk, executor::Executor};
+use quorate_client::{Client, spool::Spool, transport::connection::Connection};
 use quorate_protocol::{
     batch::EncodedBatch,
     change::{Change, Outcome},
@@ -20,6 +19,7 @@ use quorate_protocol::{
     point::Point,
     schema::MAX_FIELDS,
 };
+use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::{Cluster, DiskFault, Plan, host},
     disk::JOURNAL,

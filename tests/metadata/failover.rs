@@ -8,7 +8,7 @@ use std::{
 };
 
 use quorate_client::{Client, WriteOptions, error::WriteErrorKind};
-use quorate_node::meta::MetaConfig;
+use quorate_node_meta::MetaConfig;
 use quorate_protocol::{
     change::Change, code::Code, consistency::Level, id::NodeId, map::NodeState, message::RaftRole,
     point::Point,
@@ -120,7 +120,7 @@ fn every_lost_leader_is_followed_by_one_other_in_time() {
             create_database(&client, &format!("db{round}"), 3).await;
             if round > 0 {
                 let name = format!("db{}", round - 1);
-                client.change(Change::DropDatabase { name }).await.unwrap();
+                client.admin().change_metadata(Change::DropDatabase { name }).await.unwrap();
             }
 
             if crashed {
@@ -137,7 +137,11 @@ fn every_lost_leader_is_followed_by_one_other_in_time() {
                     let away = *ids.iter().filter(|id| **id != lead).nth(n).unwrap();
                     cluster.isolate(away);
                     let zone = Some(format!("z{round}-{n}"));
-                    client.change(Change::SetZone { node: away, zone }).await.unwrap();
+                    client
+                        .admin()
+                        .change_metadata(Change::SetZone { node: away, zone })
+                        .await
+                        .unwrap();
                     sleep(Duration::from_secs(6)).await;
                     cluster.rejoin(away);
                 }
@@ -218,7 +222,7 @@ fn without_any_voter_only_points_of_new_groups_and_fields_fail() {
         let voters = [NodeId(1), NodeId(2)];
         let rest = [NodeId(3), NodeId(4), NodeId(5)];
         for node in rest {
-            client.change(Change::SetVoting { node, votes: false }).await.unwrap();
+            client.admin().change_metadata(Change::SetVoting { node, votes: false }).await.unwrap();
         }
         wait_for("two voters", TIME_LIMIT, async || {
             let all = statuses(&client, &cluster.ids()).await?;

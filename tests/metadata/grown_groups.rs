@@ -105,7 +105,7 @@ fn a_shorter_retention_or_a_chosen_duration_ends_the_grown_group() {
 
 /// The texts of all notices about groups that cannot end.
 async fn held(client: &Client) -> String {
-    let members = client.survey(TIME_LIMIT).await.unwrap().members.into_iter();
+    let members = client.admin().cluster_status(TIME_LIMIT).await.unwrap().members.into_iter();
     let notices = members.filter_map(|(_, said)| said.ok()?.notices).flatten();
     notices.filter(|notice| notice.kind == "group_held").map(|notice| notice.detail).collect()
 }
@@ -251,7 +251,8 @@ fn the_groups_of_an_old_policy_grow_only_once_that_is_asked_for() {
         let group_duration = (7 * DAY * NS).unsigned_abs();
         let old = PolicySpec { name, duration: 0, group_duration, replication: 3 };
         client
-            .change(Change::CreateDatabase { name: "metrics".to_owned(), policy: old })
+            .admin()
+            .change_metadata(Change::CreateDatabase { name: "metrics".to_owned(), policy: old })
             .await
             .unwrap();
         ql(&client, "CREATE DATABASE metrics").await;
@@ -259,7 +260,11 @@ fn the_groups_of_an_old_policy_grow_only_once_that_is_asked_for() {
         assert_eq!(days(&client), [(-49, -42), (-42, -35)]);
         assert!(client.admin().growth().await.is_empty());
 
-        client.change(Change::LetGroupsGrow { policy: policy(&client).id }).await.unwrap();
+        client
+            .admin()
+            .change_metadata(Change::LetGroupsGrow { policy: policy(&client).id })
+            .await
+            .unwrap();
         write_on(&client, &[-42, -35]).await;
         assert_eq!(days(&client)[2], (-35, -21));
         let exported = client.admin().export_metadata(TIME_LIMIT).await.unwrap();

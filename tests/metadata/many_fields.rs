@@ -101,7 +101,8 @@ fn a_series_whose_rows_have_different_fields_is_read_in_steps() {
         let lines: String = (0..3_000).map(|n| format!("m,id=wide f{n:05}=-1i {n}\n")).collect();
         put(&client, "default", &lines).await.unwrap();
         let shard = client.map().shards().next().unwrap().shard.id;
-        let mut stored = client.stored_rows(shard, i64::MIN..i64::MAX).unwrap();
+        let mut stored =
+            client.stored_rows(shard, i64::MIN..i64::MAX, quorate_client::Level::Quorum).unwrap();
         while let Some((_, rows)) = stored.next().await.unwrap() {
             assert!(rows.len() * rows.columns.len() < 2 << 20);
         }

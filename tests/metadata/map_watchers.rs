@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_client::{
     Client, WriteOptions,
     config::TransportConfig,
-    connection::{Connection, ReplyStream},
+    transport::connection::{Connection, ReplyStream},
 };
 use quorate_protocol::{
     change::{Change, NewField, PolicySpec},
@@ -245,7 +245,11 @@ fn a_map_that_is_larger_than_a_frame_arrives_in_pieces() {
         };
         for n in 0..5 {
             let fields = (15 * n..15 * (n + 1)).map(field).collect();
-            client.change(Change::RegisterFields { database, fields }).await.unwrap();
+            client
+                .admin()
+                .change_metadata(Change::RegisterFields { database, fields })
+                .await
+                .unwrap();
         }
         let newcomer = cluster.client().await;
         assert_eq!(newcomer.map(), client.map());
@@ -262,7 +266,11 @@ async fn hourly_database(client: &Client, replication: u32) {
         group_duration: HOUR as u64,
         replication,
     };
-    client.change(Change::CreateDatabase { name: "db".to_owned(), policy }).await.unwrap();
+    client
+        .admin()
+        .change_metadata(Change::CreateDatabase { name: "db".to_owned(), policy })
+        .await
+        .unwrap();
 }
 
 /// Makes one group for each of these hours, 32 at a time; the index of the last.

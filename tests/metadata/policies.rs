@@ -88,7 +88,7 @@ fn points_written_while_group_durations_change_are_all_found_again() {
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
         let length = |length| PolicyChange { group_duration: Some(length), ..Default::default() };
-        client.change(alter(length(DAY))).await.unwrap();
+        client.admin().change_metadata(alter(length(DAY))).await.unwrap();
 
         let mut writers = Vec::new();
         for writer in 0..3 {
@@ -107,7 +107,7 @@ fn points_written_while_group_durations_change_are_all_found_again() {
 
         for next in [7 * DAY, HOUR, 2 * HOUR, DAY, 7 * DAY] {
             sleep(Duration::from_millis(600)).await;
-            client.change(alter(length(next))).await.unwrap();
+            client.admin().change_metadata(alter(length(next))).await.unwrap();
         }
         for writer in writers {
             writer.await.unwrap();
@@ -161,7 +161,7 @@ fn crossing_a_boundary_makes_no_step_for_fifty_databases() {
                 replication: 3,
             };
             let change = Change::CreateDatabase { name: name.clone(), policy };
-            client.change(change).await.unwrap();
+            client.admin().change_metadata(change).await.unwrap();
         }
         create_database(&client, "idle", 3).await;
 
@@ -215,7 +215,7 @@ fn a_boundary_is_crossed_without_a_majority_for_metadata() {
             replication: 3,
         };
         let create = Change::CreateDatabase { name: "db".to_owned(), policy: spec };
-        client.change(create).await.unwrap();
+        client.admin().change_metadata(create).await.unwrap();
 
         let start = now(&mut cluster);
         let boundary = start - start % GROUP + GROUP;
@@ -274,12 +274,13 @@ fn nothing_expires_while_any_member_has_paused_the_retention() {
             replication: 3,
         };
         client
-            .change(Change::CreateDatabase { name: "db".to_owned(), policy: spec })
+            .admin()
+            .change_metadata(Change::CreateDatabase { name: "db".to_owned(), policy: spec })
             .await
             .unwrap();
         write_each(&client, &["db".to_owned()], now(&mut cluster) - 3 * DAY).await;
         let one_day = PolicyChange { duration: Some(DAY), ..PolicyChange::default() };
-        client.change(alter(one_day)).await.unwrap();
+        client.admin().change_metadata(alter(one_day)).await.unwrap();
 
         // The member also counts while it is down, and so certainly is not the leader.
         let groups = || policy(&client.map(), "db").groups.len();
@@ -320,7 +321,7 @@ fn what_is_over_leaves_every_disk_and_its_ids_do_not_come_back() {
             replication: 3,
         };
         let create = Change::CreateDatabase { name: "db".to_owned(), policy: spec };
-        client.change(create).await.unwrap();
+        client.admin().change_metadata(create).await.unwrap();
 
         let mut seen: BTreeSet<GroupId> = BTreeSet::new();
         let databases = ["db".to_owned()];

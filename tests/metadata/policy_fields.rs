@@ -4,7 +4,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Client, connection::Connection};
+use quorate_client::{Client, transport::connection::Connection};
 use quorate_protocol::{
     change::{Change, Outcome, PolicySpec},
     id::MetaIndex,

@@ -9,8 +9,9 @@ use std::{
 };
 
 use quorate_client::{
-    Client, ClientConfig, Env, WriteOptions,
-    receipt::{CopyState, OwnerCopy},
+    Client, Env, WriteOptions,
+    config::ClientConfig,
+    write::{CopyState, OwnerCopy},
 };
 use quorate_node::NodeConfig;
 use quorate_protocol::{
@@ -60,7 +61,7 @@ fn length(nanos: i64) -> Change {
 
 /// Truncates the policy and waits until that has come to something; the groups then.
 async fn truncated(client: &Client, at: i64) -> Vec<Arc<Group>> {
-    client.change(truncate(at)).await.unwrap();
+    client.admin().change_metadata(truncate(at)).await.unwrap();
     wait_for("the end of a truncation", TIME_LIMIT, async || {
         let map = client.map();
         let groups = &policy(&map).groups;
@@ -136,7 +137,7 @@ fn groups_are_truncated_while_clients_write_around_their_ends() {
         let mut cluster = Cluster::simulated(3, 531).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        client.change(length(24 * HOUR)).await.unwrap();
+        client.admin().change_metadata(length(24 * HOUR)).await.unwrap();
 
         let ledger = Arc::new(Ledger::new());
         let stop = CancellationToken::new();
@@ -159,7 +160,7 @@ fn groups_are_truncated_while_clients_write_around_their_ends() {
             assert!(cut < last.end && cut - now() < 5 * SECOND, "{last:?}: {cut}");
 
             if let Some(next) = lengths.next() {
-                client.change(length(next)).await.unwrap();
+                client.admin().change_metadata(length(next)).await.unwrap();
             }
             sleep(Duration::from_millis(200)).await;
             let map = client.map();
@@ -190,7 +191,7 @@ fn groups_are_truncated_while_clients_write_around_their_ends() {
             policy: policy(&client.map()).id,
             times: vec![last.end + 3 * HOUR],
         };
-        client.change(empty).await.unwrap();
+        client.admin().change_metadata(empty).await.unwrap();
         let emptied = policy(&client.map()).groups.last().unwrap().id;
         let after = truncated(&client, last.end - 1).await;
         assert!(after.iter().all(|group| group.id != emptied), "{after:?}");
@@ -209,7 +210,7 @@ fn a_node_that_is_down_keeps_groups_as_they_are_and_writes_go_on() {
         let mut cluster = Cluster::simulated(3, 532).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        client.change(length(24 * HOUR)).await.unwrap();
+        client.admin().change_metadata(length(24 * HOUR)).await.unwrap();
         let ledger = Arc::new(Ledger::new());
         let stop = CancellationToken::new();
         let mut writers = Vec::new();
@@ -272,7 +273,7 @@ fn a_restarted_node_answers_for_what_it_had_and_new_nodes_own_what_comes_next() 
         let client = cluster.client().await;
         // With one copy only, nobody else can answer for a point.
         create_database(&client, "db", 1).await;
-        client.change(length(24 * HOUR)).await.unwrap();
+        client.admin().change_metadata(length(24 * HOUR)).await.unwrap();
         let clock = cluster.client_env().clock;
         let now = || clock.wall_ns() as i64;
         let time = now() + HOUR / 2;
@@ -383,7 +384,7 @@ fn a_hint_keeps_its_time_in_the_group_and_a_deleted_group_takes_its_hints_along(
         let mut cluster = Cluster::simulated_with(plan, 535).await;
         let client = cluster.client().await;
         create_database(&client, "db", 1).await;
-        client.change(length(24 * HOUR)).await.unwrap();
+        client.admin().change_metadata(length(24 * HOUR)).await.unwrap();
         let clock = cluster.client_env().clock;
         let time = clock.wall_ns() as i64 + HOUR;
 
@@ -424,7 +425,7 @@ fn a_hint_keeps_its_time_in_the_group_and_a_deleted_group_takes_its_hints_along(
         write_one(&client, series, time - 1, Level::Any).await;
         assert!(client.settle(TIME_LIMIT).await);
         let id = groups[0].id;
-        client.change(Change::DeleteGroup { group: id }).await.unwrap();
+        client.admin().change_metadata(Change::DeleteGroup { group: id }).await.unwrap();
         let map = client.map();
         assert!(policy(&map).groups.is_empty());
         assert_eq!(policy(&map).deleted[0].reason, DeleteReason::Asked);

@@ -190,7 +190,8 @@ fn a_command_of_nearly_a_mebibyte_gets_through_ten_megabits_a_second() {
         let begun = Instant::now();
         // Nine bytes each, and all in one group.
         let times = (0..116_000).map(|n| EPOCH + n).collect();
-        let outcome = client.change(Change::CreateGroups { policy, times }).await.unwrap();
+        let outcome =
+            client.admin().change_metadata(Change::CreateGroups { policy, times }).await.unwrap();
         assert_eq!(outcome, Outcome::Done);
         assert!(begun.elapsed() > Duration::from_secs(1), "the link was not slow");
         let index = client.map().index;

@@ -117,7 +117,7 @@ fn a_removed_node_that_comes_back_offers_what_only_it_has() {
         let client = cluster.client().await;
         let three = NodeId(3);
         let shard = fill(&client, 3, EPOCH).await;
-        let mut stored = client.stored_rows(shard, i64::MIN..i64::MAX).unwrap();
+        let mut stored = client.stored_rows(shard, i64::MIN..i64::MAX, Level::Quorum).unwrap();
         let (key, mut rows) = stored.next().await.unwrap().unwrap();
         let mut block = Vec::new();
         rows.times[0] += 1;

@@ -119,7 +119,7 @@ fn a_group_leaves_a_full_node_while_a_member_is_down_and_loses_no_point_of_it() 
             for target in others.into_iter().filter(|_| !keeps_hints) {
                 let drop =
                     HintsDo { target, action: HintAction::Drop, shard: None, force_any: true };
-                client.hints_do(down, drop, TIME_LIMIT).await.unwrap();
+                client.admin().retry_or_drop_hints(down, drop, TIME_LIMIT).await.unwrap();
             }
 
             cluster.stop(down).await;

@@ -5,7 +5,7 @@ mod old_directories;
 
 use std::{fs, os::unix::fs::FileExt, time::Duration};
 
-use quorate_client::{Client, ClientConfig, RepairRange, WriteOptions};
+use quorate_client::{Client, WriteOptions, admin::RepairRange, config::ClientConfig};
 use quorate_protocol::{
     change::Change,
     code::Code,
@@ -102,7 +102,7 @@ impl Scene {
     }
 
     async fn notices(&self) -> String {
-        let report = self.client.survey(TIME_LIMIT).await.unwrap();
+        let report = self.client.admin().cluster_status(TIME_LIMIT).await.unwrap();
         let notices = report.members.into_iter().flat_map(|(_, said)| said.ok()?.notices);
         format!("{:?}", notices.flatten().collect::<Vec<_>>())
     }
@@ -124,7 +124,10 @@ impl Scene {
         let owners = client.map().shard(*shard).unwrap().shard.owners.clone();
         assert_eq!(owners.len(), copies);
         for owner in owners {
-            assert_eq!(client.shard_verify(*shard, owner, TIME_LIMIT).await.unwrap().found, 0);
+            assert_eq!(
+                client.admin().verify_shard(*shard, owner, TIME_LIMIT).await.unwrap().found,
+                0
+            );
             assert_eq!(&export(client, "db", Some(owner)).await.unwrap(), written);
         }
         wait_until("the end of the notices", async || !self.notices().await.contains("damaged"))
@@ -212,14 +215,16 @@ fn leave_beside_damage(damaged: &[NodeId]) {
         assert!(operator.member("n2").is_some());
 
         // The repair needs the member that is down, so the damaged block stays until then.
-        let verified = operator.client.shard_verify(shard, NodeId(1), TIME_LIMIT).await.unwrap();
+        let verified =
+            operator.client.admin().verify_shard(shard, NodeId(1), TIME_LIMIT).await.unwrap();
         assert_ne!(verified.found, 0);
         operator.cluster.restart(NodeId(4)).await;
         operator.cluster.wait_up(&operator.client, &operator.cluster.ids()).await;
         operator.must("node-ctl leave n2").await;
         operator.cluster.retire(NodeId(2)).await;
         for &node in damaged {
-            let verified = operator.client.shard_verify(shard, node, TIME_LIMIT).await.unwrap();
+            let verified =
+                operator.client.admin().verify_shard(shard, node, TIME_LIMIT).await.unwrap();
             assert_eq!(verified.found, 0);
             assert_eq!(export(&operator.client, "db", Some(node)).await.unwrap(), written);
         }
@@ -251,7 +256,7 @@ fn a_surplus_copy_counts_again_if_the_only_owner_is_damaged() {
         };
         wait_for("the advice", 3 * TIME_LIMIT, advice).await;
         let range = RepairRange { mode: RepairMode::Accept, ..RepairRange::default() };
-        scene.client.repair(scene.shard, NodeId(1), range, |_| {}).await.unwrap();
+        scene.client.admin().repair_shard(scene.shard, NodeId(1), range, |_| {}).await.unwrap();
         scene.ends_with(1).await;
     });
 }
@@ -265,9 +270,13 @@ fn the_only_copy_keeps_its_damaged_block_and_accepts_no_loss() {
         export(client, "db", None).await.unwrap_err();
 
         sleep(Duration::from_secs(15)).await;
-        assert_ne!(client.shard_verify(*shard, NodeId(1), TIME_LIMIT).await.unwrap().found, 0);
+        assert_ne!(
+            client.admin().verify_shard(*shard, NodeId(1), TIME_LIMIT).await.unwrap().found,
+            0
+        );
         let range = RepairRange { mode: RepairMode::Accept, ..RepairRange::default() };
-        let refusal = client.repair(*shard, NodeId(1), range, |_| {}).await.unwrap_err();
+        let refusal =
+            client.admin().repair_shard(*shard, NodeId(1), range, |_| {}).await.unwrap_err();
         assert!(refusal.to_string().contains("has damaged files"), "{refusal}");
         scene.cluster.finish().await;
     });

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_client::{
     Query, WriteOptions,
-    connection::{Connection, RequestError},
+    transport::connection::{Connection, RequestError},
 };
 use quorate_protocol::{
     code::Code,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, ClientConfig, Point, WriteOptions};
+use quorate_client::{Client, Point, WriteOptions, config::ClientConfig};
 use quorate_protocol::{
     change::Change,
     consistency::Level,

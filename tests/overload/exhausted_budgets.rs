@@ -10,7 +10,7 @@ use std::{
 };
 
 use quorate_client::{
-    Client, ClientConfig, WriteOptions, error::WriteErrorKind, receipt::CopyState,
+    Client, WriteOptions, config::ClientConfig, error::WriteErrorKind, write::CopyState,
 };
 use quorate_protocol::{batch::Batch, change::Change, code::Code, consistency::Level, id::NodeId};
 use quorate_tests::harness::{
@@ -50,7 +50,7 @@ fn a_mute_node_costs_bounded_memory_and_nobody_s_time() {
         // Even the smallest write has one task for itself and three for its copies.
         assert!(client.settle(TIME_LIMIT).await);
         write(&client, "db", &[large(500, 10)], &options, &ledger).await.unwrap();
-        assert!(client.usage().budget_bytes > 8 << 10, "{:?}", client.usage());
+        assert!(client.admin().usage().budget_bytes > 8 << 10, "{:?}", client.admin().usage());
 
         let mut refused = 0;
         for n in 1..40 {
@@ -295,7 +295,7 @@ fn hints_of_a_dropped_database_and_of_a_removed_node_are_given_up_and_counted() 
 }
 
 async fn drop_database(client: &Client, name: &str) {
-    client.change(Change::DropDatabase { name: name.to_owned() }).await.unwrap();
+    client.admin().change_metadata(Change::DropDatabase { name: name.to_owned() }).await.unwrap();
 }
 
 #[test]

@@ -27,7 +27,7 @@ const THREE: NodeId = NodeId(3);
 const LIVE: [NodeId; 2] = [NodeId(1), TWO];
 
 fn state(client: &Client, node: NodeId) -> &'static str {
-    let peers = client.usage().peers;
+    let peers = client.admin().usage().peers;
     peers.iter().find(|peer| peer.node == node).map_or("unknown", |peer| peer.state.name())
 }
 
@@ -241,9 +241,9 @@ fn a_node_that_others_have_heard_is_dialled_at_once() {
             sleep(Duration::from_millis(40_000 + 1_300 * turn)).await;
             cluster.restart(THREE).await;
             sleep(Duration::from_millis(300)).await;
-            client.survey(Duration::from_secs(1)).await.unwrap();
+            client.admin().cluster_status(Duration::from_secs(1)).await.unwrap();
             sleep(Duration::from_millis(100)).await;
-            assert!(client.up().contains(&THREE), "turn {turn}");
+            assert!(client.admin().connected_nodes().contains(&THREE), "turn {turn}");
         }
         cluster.finish().await;
     });

@@ -162,7 +162,10 @@ fn a_stopped_process_is_hinted_for_and_catches_up_when_it_goes_on() {
 
         cluster.freeze(THREE);
         let state = std::fs::read_to_string(format!("/proc/{}/stat", cluster.pid(THREE))).unwrap();
-        wait_until("the client has noticed", async || client.up() == [ONE, TWO]).await;
+        wait_until("the client has noticed", async || {
+            client.admin().connected_nodes() == [ONE, TWO]
+        })
+        .await;
         let known = Instant::now();
         writer.acked(100).await;
 
@@ -170,10 +173,10 @@ fn a_stopped_process_is_hinted_for_and_catches_up_when_it_goes_on() {
         let all = WriteOptions { consistency: Level::All, ..options };
         let error = write(&client, "db", &[sample(9, 1)], &all, &ledger).await.unwrap_err();
         assert_eq!(error.kind(), WriteErrorKind::Definite, "{error}");
-        assert!(!client.up().contains(&THREE), "it was not stopped: {state}");
+        assert!(!client.admin().connected_nodes().contains(&THREE), "it was not stopped: {state}");
 
         cluster.thaw(THREE);
-        wait_until("it is back", async || client.up() == cluster.ids()).await;
+        wait_until("it is back", async || client.admin().connected_nodes() == cluster.ids()).await;
         writer.acked(20).await;
 
         let done = writer.stop().await;

@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use quorate_client::{
-    Client, ClientConfig, Lacking, Receipt, WriteError, WriteOptions, history::Step,
+    Client, WriteOptions,
+    config::ClientConfig,
+    error::{Lacking, WriteError},
+    write::{Receipt, Step},
 };
 use quorate_protocol::{code::Code, consistency::Level, id::NodeId};
 use quorate_tests::harness::{
@@ -101,8 +104,8 @@ fn steps(receipt: &Receipt, wanted: impl Fn(&Step) -> bool) -> usize {
 
 /// Nothing is held any more.
 async fn assert_settled(client: &Client) {
-    assert!(client.settle(TIME_LIMIT).await, "{:?}", client.usage());
-    let usage = client.usage();
+    assert!(client.settle(TIME_LIMIT).await, "{:?}", client.admin().usage());
+    let usage = client.admin().usage();
     assert_eq!(usage.budget_bytes, 0);
     for peer in usage.peers {
         let held = peer.connection.unwrap();
@@ -140,8 +143,8 @@ fn writers_keep_their_rate_beside_a_slow_owner_and_what_it_lacks_is_marked() {
             assert!(done.len() * 100 >= rate * percent, "{} writes instead of {rate}", done.len());
             assert_settled(&client).await;
 
-            let mut marks = client.marks(ONE, TIME_LIMIT).await.unwrap();
-            marks.extend(client.marks(TWO, TIME_LIMIT).await.unwrap());
+            let mut marks = client.admin().repair_marks(ONE, TIME_LIMIT).await.unwrap();
+            marks.extend(client.admin().repair_marks(TWO, TIME_LIMIT).await.unwrap());
             let mut sum = 0;
             for (n, written) in &done {
                 let receipt = written.as_ref().unwrap();
@@ -239,8 +242,8 @@ fn closing_waits_until_a_slow_owner_s_copy_is_marked() {
             assert_eq!(client.close().await, all);
             let took = begun.elapsed();
             assert!(took < close_timeout + Duration::from_secs(1), "{took:?}");
-            let mut marks = reader.marks(ONE, TIME_LIMIT).await.unwrap();
-            marks.extend(reader.marks(TWO, TIME_LIMIT).await.unwrap());
+            let mut marks = reader.admin().repair_marks(ONE, TIME_LIMIT).await.unwrap();
+            marks.extend(reader.admin().repair_marks(TWO, TIME_LIMIT).await.unwrap());
             let covers = |from: i64, to: i64| from <= time && time <= to;
             let marked = marks.iter().any(|mark| mark.owner == THREE && covers(mark.from, mark.to));
             assert_eq!(marked, all, "after {took:?}: {marks:?}");

@@ -3,7 +3,7 @@
 
 use std::{process::Stdio, time::Duration};
 
-use quorate_client::ClientConfig;
+use quorate_client::config::ClientConfig;
 use quorate_node::config::NodeConfig;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{

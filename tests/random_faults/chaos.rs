@@ -22,7 +22,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use quorate_client::{Client, ClientConfig};
+use quorate_client::{Client, config::ClientConfig};
 use quorate_protocol::{
     id::NodeId,
     map::{Node, Wish},

@@ -255,7 +255,7 @@ impl World {
 
     /// Sends a change, and returns whether it may have been applied.
     async fn command(&self, change: Change) -> bool {
-        match timeout(COMMAND_TIMEOUT, self.client.change(change)).await {
+        match timeout(COMMAND_TIMEOUT, self.client.admin().change_metadata(change)).await {
             Ok(Ok(outcome)) => !matches!(outcome, Outcome::Refused { .. }),
             // The outcome is unknown.
             Ok(Err(_)) | Err(_) => true,
@@ -309,8 +309,12 @@ impl World {
     /// Follows the advice of `status` about a restored directory, and returns whether there was
     /// any.
     async fn obey(&mut self, client: &Client) -> bool {
-        let Some(report) =
-            client.survey(COMMAND_TIMEOUT).await.ok().filter(|_| self.copy.is_some())
+        let Some(report) = client
+            .admin()
+            .cluster_status(COMMAND_TIMEOUT)
+            .await
+            .ok()
+            .filter(|_| self.copy.is_some())
         else {
             return false;
         };
@@ -330,7 +334,11 @@ impl World {
 
 /// Checks every member, and returns the first problem.
 async fn look(client: &Client, nodes: &[NodeId]) -> Result<(), String> {
-    let report = client.survey(Duration::from_secs(5)).await.map_err(|error| error.to_string())?;
+    let report = client
+        .admin()
+        .cluster_status(Duration::from_secs(5))
+        .await
+        .map_err(|error| error.to_string())?;
     let members: Vec<NodeId> = client.map().active_nodes().map(|node| node.id).collect();
     if members != nodes {
         return Err(format!("the map has {members:?}, those that run are {nodes:?}"));

@@ -3,7 +3,7 @@
 //! Invariants: every seed has at least one small limit. The limits have their own dice, so they do
 //! not change the faults that a seed draws.
 
-use quorate_client::ClientConfig;
+use quorate_client::config::ClientConfig;
 use quorate_node::config::NodeConfig;
 use quorate_tests::harness::{cluster::Plan, dice::Dice};
 

@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
-use quorate_client::{Client, LineOptions};
+use quorate_client::{Client, write::LineOptions};
 use quorate_segment::disk::Keep;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},

@@ -118,7 +118,12 @@ impl ZonedCluster {
 
         wait_for("settled votes and equal replicas", CONVERGENCE, async || {
             sleep(Duration::from_secs(1)).await;
-            let report = self.client.survey(ANSWER_TIMEOUT).await.map_err(|why| why.to_string())?;
+            let report = self
+                .client
+                .admin()
+                .cluster_status(ANSWER_TIMEOUT)
+                .await
+                .map_err(|why| why.to_string())?;
             let mut answers = report.members.iter().flat_map(|(_, answer)| answer);
             if answers.any(|answer| !answer.joining.is_empty()) {
                 return Err("a node is still joining".to_owned());
@@ -148,12 +153,16 @@ impl ZonedCluster {
             }
             1 if nodes.len() > 1 => {
                 self.story.tell(format!("node {node} leaves"));
-                self.client.change(Change::Leave { node }).await.unwrap();
+                self.client.admin().change_metadata(Change::Leave { node }).await.unwrap();
                 self.cluster.retire(node).await;
             }
             2 => {
                 self.story.tell(format!("node {node} is demoted"));
-                self.client.change(Change::SetVoting { node, votes: false }).await.unwrap();
+                self.client
+                    .admin()
+                    .change_metadata(Change::SetVoting { node, votes: false })
+                    .await
+                    .unwrap();
             }
             _ => {
                 // Groups that are made before the node has its zone may put two copies there.
@@ -161,7 +170,7 @@ impl ZonedCluster {
                 self.story.tell(format!("node {node} joins, and is then put into zone {zone}"));
                 self.write_and_read(true).await;
                 let zone = Some(zone.to_owned());
-                self.client.change(Change::SetZone { node, zone }).await.unwrap();
+                self.client.admin().change_metadata(Change::SetZone { node, zone }).await.unwrap();
             }
         }
         self.settle().await;
@@ -169,7 +178,7 @@ impl ZonedCluster {
 
     /// The texts of all notices on zones.
     async fn zone_notices(&self) -> Vec<String> {
-        let report = self.client.survey(ANSWER_TIMEOUT).await.unwrap();
+        let report = self.client.admin().cluster_status(ANSWER_TIMEOUT).await.unwrap();
         let answers = report.members.into_iter().map(|(_, answer)| answer.unwrap());
         let notices = answers.flat_map(|answer| answer.notices.unwrap_or_default());
         notices.filter(|notice| notice.kind == "zone_risk").map(|notice| notice.detail).collect()
@@ -190,7 +199,11 @@ impl ZonedCluster {
                 ["quorate", "node-ctl", verb @ ("promote" | "demote"), name] => {
                     let node = self.client.map().member_named(name).unwrap().id;
                     let votes = verb == "promote";
-                    self.client.change(Change::SetVoting { node, votes }).await.unwrap();
+                    self.client
+                        .admin()
+                        .change_metadata(Change::SetVoting { node, votes })
+                        .await
+                        .unwrap();
                 }
                 _ => panic!("an unexpected command: {command}"),
             }

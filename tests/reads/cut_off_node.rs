@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use quorate_client::{Advice, Client, Code, Error, Level, NodeId, Point, Query, WriteOptions};
+use quorate_client::{
+    Advice, Client, Error, Level, Point, Query, WriteOptions, admin::NodeId, error::Code,
+};
 use quorate_protocol::hello::MINIMAL_MINOR;
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
@@ -173,7 +175,7 @@ fn a_survey_asks_other_nodes_when_the_first_is_cut_off() {
     simulated(async {
         let (cluster, _, client) = first_cut_off(3_405).await;
         let_reach_all(&cluster, &client).await;
-        let report = client.survey(Duration::from_secs(2)).await.unwrap();
+        let report = client.admin().cluster_status(Duration::from_secs(2)).await.unwrap();
         let sees_leader = |(_, said): (_, Result<_, String>)| {
             said.map(|said: quorate_protocol::message::MemberReport| said.status.leader.is_some())
         };
@@ -211,7 +213,11 @@ fn a_cluster_that_has_enough_nodes_is_not_told_to_add_some() {
             cluster.join().await;
             wait_healthy(&client, &cluster.ids()).await;
             wait_for("the notice, and then its end", TIME_LIMIT, async || {
-                let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
+                let report = client
+                    .admin()
+                    .cluster_status(TIME_LIMIT)
+                    .await
+                    .map_err(|error| error.to_string())?;
                 let all = report.members.into_iter().filter_map(|(_, said)| said.ok()?.notices);
                 match all.flatten().find(|notice| notice.kind == "copies") {
                     Some(told) if is_too_small && told.detail.contains("there are 3 nodes") => {

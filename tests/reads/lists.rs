@@ -7,7 +7,8 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
 use quorate_client::{
-    Client, Error, Level, Query, RepairRange,
+    Client, Error, Level, Query,
+    admin::RepairRange,
     read::{Condition, Listed},
 };
 use quorate_protocol::{code::Code, id::NodeId, message::ListUnion};
@@ -194,8 +195,13 @@ impl World {
         let of_node = Query { node: Some(node), ..Query::all("metrics") };
         self.list(of_node.clone(), hosts()).await.unwrap();
         self.check().await;
-        let repair =
-            async || self.client.repair(shard, node, RepairRange::default(), |_| {}).await.is_ok();
+        let repair = async || {
+            self.client
+                .admin()
+                .repair_shard(shard, node, RepairRange::default(), |_| {})
+                .await
+                .is_ok()
+        };
         wait_until("the repair", repair).await;
         wait_for("equal copies", TIME_LIMIT, async || equal(&self.client).await).await;
         self.check_hosts(of_node).await;

@@ -6,8 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt, future::join_all};
 use quorate_client::{
-    Batch, Client, ClientConfig, Query, RowStream, WriteOptions,
-    read::{Comparison, Condition, Listed},
+    Batch, Client, Query, WriteOptions,
+    config::ClientConfig,
+    read::{Comparison, Condition, Listed, RowStream},
 };
 use quorate_protocol::{code::Code, consistency::Level, id::NodeId, point::Point};
 use quorate_tests::harness::{

@@ -14,7 +14,8 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use quorate_client::{
-    Client, ClientConfig, Level, Point, Query, WriteOptions,
+    Client, Level, Point, Query, WriteOptions,
+    config::ClientConfig,
     read::{Comparison, Condition, Grid, Listed, Pick, Selector},
 };
 use quorate_protocol::{
@@ -76,7 +77,11 @@ fn in_world_with(seed: u64, nodes: u64, group_ns: i64, test: impl AsyncFnOnce(&m
         let name = "default".to_owned();
         let group_duration = group_ns.cast_unsigned();
         let policy = PolicySpec { name, duration: 0, group_duration, replication: 3 };
-        client.change(Change::CreateDatabase { name: "db".to_owned(), policy }).await.unwrap();
+        client
+            .admin()
+            .change_metadata(Change::CreateDatabase { name: "db".to_owned(), policy })
+            .await
+            .unwrap();
         let model = Model::default();
         let dice = Dice::new(seed);
         let metrics = recorder.handle();

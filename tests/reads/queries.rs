@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, process::Stdio, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientConfig, Error, Query, QueryError, WriteOptions};
+use quorate_client::{Client, Error, Query, WriteOptions, config::ClientConfig, error::QueryError};
 use quorate_protocol::{
     code::Code,
     consistency::Level,

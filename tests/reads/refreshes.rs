@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
-use quorate_client::{Client, RepairRange};
+use quorate_client::{Client, admin::RepairRange};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
@@ -78,8 +78,13 @@ impl World {
         for _ in 0..3 {
             self.refresh(panels).await;
         }
-        let repair =
-            async || self.client.repair(shard, node, RepairRange::default(), |_| {}).await.is_ok();
+        let repair = async || {
+            self.client
+                .admin()
+                .repair_shard(shard, node, RepairRange::default(), |_| {})
+                .await
+                .is_ok()
+        };
         wait_until("the repair", repair).await;
         wait_for("equal copies", TIME_LIMIT, async || equal(&self.client).await).await;
     }

@@ -14,10 +14,11 @@ use std::{
 use bytes::Bytes;
 use quorate_certs::{Role, UnixTime};
 use quorate_client::{
-    Client, Event, Gap, GapReason, SubscribeOptions, Subscription, WriteOptions,
-    connection::{ReplyStream, RequestError},
+    Client, WriteOptions,
+    subscribe::{Event, Gap, GapReason, SubscribeOptions, Subscription},
+    transport::connection::{ReplyStream, RequestError},
 };
-use quorate_node::{config::Durability, disk::Keep};
+use quorate_node::config::Durability;
 use quorate_protocol::{
     change::{Change, PolicySpec},
     code::Code,
@@ -27,6 +28,7 @@ use quorate_protocol::{
     point::text::write_line,
     rows::Rows,
 };
+use quorate_segment::disk::Keep;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, client_host, host},
     dice::Dice,
@@ -463,7 +465,7 @@ fn an_owner_that_has_stored_and_folded_unseen_is_a_gap() {
 
         let reader_host = client_host(3);
         cluster.net().partition(host(NodeId(1)), reader_host);
-        wait_until("it is down", async || reader.up().is_empty()).await;
+        wait_until("it is down", async || reader.admin().connected_nodes().is_empty()).await;
         write(&client, "db", &[sample(0, 2)], &options, &ledger).await.unwrap();
         cluster.node(NodeId(1)).fold().await;
 
@@ -500,7 +502,11 @@ fn new_groups_are_followed_from_their_beginning_and_policies_are_kept_apart() {
             replication: 1,
         };
         let database = "db".to_owned();
-        client.change(Change::CreatePolicy { database, policy, default: false }).await.unwrap();
+        client
+            .admin()
+            .change_metadata(Change::CreatePolicy { database, policy, default: false })
+            .await
+            .unwrap();
 
         let refused = reader.subscribe("db", Some("days")).await.unwrap_err();
         assert_eq!(refused.code(), Code::PolicyNotFound);
@@ -536,12 +542,16 @@ fn new_groups_are_followed_from_their_beginning_and_policies_are_kept_apart() {
         // The policy goes: its subscription ends, the other one does not.
         let database = "db".to_owned();
         let name = "hours".to_owned();
-        client.change(Change::DropPolicy { database, name }).await.unwrap();
+        client.admin().change_metadata(Change::DropPolicy { database, name }).await.unwrap();
         timeout(TIME_LIMIT, hours.task).await.unwrap().unwrap();
         assert_eq!(hours.heard.lock().unwrap().end, Some(Some(Code::PolicyNotFound)));
         assert!(standard.look(|heard| heard.end.is_none()));
 
-        client.change(Change::DropDatabase { name: "db".to_owned() }).await.unwrap();
+        client
+            .admin()
+            .change_metadata(Change::DropDatabase { name: "db".to_owned() })
+            .await
+            .unwrap();
         timeout(TIME_LIMIT, standard.task).await.unwrap().unwrap();
         assert_eq!(standard.heard.lock().unwrap().end, Some(Some(Code::DatabaseNotFound)));
         cluster.finish().await;

@@ -77,7 +77,8 @@ async fn wait_for_all_points(client: &Client, node: NodeId, limit: Duration) {
 
 async fn proof(client: &Client, node: NodeId) -> ShardProof {
     let report = wait_for("a report", seconds(30), async || {
-        let survey = client.survey(seconds(2)).await.map_err(|error| error.to_string())?;
+        let survey =
+            client.admin().cluster_status(seconds(2)).await.map_err(|error| error.to_string())?;
         survey.members.into_iter().find(|(id, _)| *id == node).unwrap().1
     });
     report.await.comparisons.unwrap().shards[0]
@@ -296,8 +297,8 @@ fn steady_writing_reads_no_values_and_a_restart_reads_only_recent_ones() {
         }
         assert_eq!(digested(&metrics), 0);
         let shard = world.shard();
-        let range = quorate_client::DigestRange::default();
-        world.client.shard_digest(shard, ONE, range, seconds(5)).await.unwrap();
+        let range = quorate_client::admin::DigestRange::default();
+        world.client.admin().shard_digest(shard, ONE, range, seconds(5)).await.unwrap();
         let stored = digested(&metrics);
 
         world.cluster.kill(THREE);

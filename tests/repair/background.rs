@@ -27,7 +27,7 @@ async fn write_all(client: &Client, n: u64, ledger: &Ledger) {
 }
 
 async fn notice(client: &Client, node: NodeId, kind: &str) -> Option<Notice> {
-    let report = client.survey(TIME_LIMIT).await.ok()?;
+    let report = client.admin().cluster_status(TIME_LIMIT).await.ok()?;
     let (_, said) = report.members.into_iter().find(|(id, _)| *id == node)?;
     said.ok()?.notices?.into_iter().find(|notice| notice.kind == kind)
 }
@@ -47,7 +47,7 @@ fn after_a_leave_and_a_removal_old_and_new_points_have_all_their_copies() {
                 cluster.stop(node).await;
             }
             wait_until("the node has left", async || {
-                client.change(Change::LeaveNode { node }).await.is_ok()
+                client.admin().change_metadata(Change::LeaveNode { node }).await.is_ok()
             })
             .await;
             sleep(Duration::from_secs(2)).await;

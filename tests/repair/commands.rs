@@ -44,7 +44,10 @@ fn repair_shows_who_lacks_something_brings_it_and_names_who_was_not_compared() {
         let all = WriteOptions::at(Level::All);
         write(&client, "db", &[sample(0, 0)], &all, &ledger).await.unwrap();
         cluster.terminate(THREE).await;
-        wait_until("the client has noticed", async || client.up() == [ONE, TWO]).await;
+        wait_until("the client has noticed", async || {
+            client.admin().connected_nodes() == [ONE, TWO]
+        })
+        .await;
         for n in 1..20 {
             let options = WriteOptions::default();
             write(&client, "db", &[sample(0, n)], &options, &ledger).await.unwrap();
@@ -54,7 +57,7 @@ fn repair_shows_who_lacks_something_brings_it_and_names_who_was_not_compared() {
             let target = THREE;
             let action = HintAction::Drop;
             let drop = HintsDo { target, action, shard: None, force_any: false };
-            client.hints_do(holder, drop, TIME_LIMIT).await.unwrap();
+            client.admin().retry_or_drop_hints(holder, drop, TIME_LIMIT).await.unwrap();
         }
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;
@@ -95,7 +98,11 @@ fn a_repair_that_is_interrupted_is_finished_by_the_nodes() {
             group_duration: HOUR as u64,
             replication: 3,
         };
-        client.change(Change::CreateDatabase { name: "db".to_owned(), policy }).await.unwrap();
+        client
+            .admin()
+            .change_metadata(Change::CreateDatabase { name: "db".to_owned(), policy })
+            .await
+            .unwrap();
         let point = |hour: i64| Point::builder("m").field("v", hour).at(EPOCH + hour * HOUR);
         let points: Vec<Point> = (0..60).map(|hour| point(hour).unwrap()).collect();
         let all = WriteOptions::at(Level::All);
@@ -115,8 +122,11 @@ fn a_repair_that_is_interrupted_is_finished_by_the_nodes() {
         );
         for node in cluster.ids() {
             wait_for("the end of the marks", TIME_LIMIT, async || {
-                let marks =
-                    client.marks(node, TIME_LIMIT).await.map_err(|error| error.to_string())?;
+                let marks = client
+                    .admin()
+                    .repair_marks(node, TIME_LIMIT)
+                    .await
+                    .map_err(|error| error.to_string())?;
                 if marks.is_empty() { Ok(()) } else { Err(format!("{} are left", marks.len())) }
             })
             .await;
@@ -158,7 +168,11 @@ fn a_loss_is_accepted_and_a_dead_node_replaced() {
         let left = left.await.lines().count();
         assert!((1..25).contains(&left), "{left}");
 
-        client.change(Change::DropDatabase { name: "single".to_owned() }).await.unwrap();
+        client
+            .admin()
+            .change_metadata(Change::DropDatabase { name: "single".to_owned() })
+            .await
+            .unwrap();
         create_database(&client, "db", 3).await;
         write(&client, "db", &points, &all, &ledger).await.unwrap();
         let new = cluster.join();

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use quorate_client::{Client, RepairRange, WriteOptions, env::Entropy};
+use quorate_client::{Client, WriteOptions, admin::RepairRange, transport::env::Entropy};
 use quorate_node::NodeConfig;
 use quorate_protocol::{
     change::{Change, PolicyChange, PolicySpec},
@@ -105,7 +105,11 @@ async fn database(client: &Client, name: &str, groups: i64, ago: i64) -> Ledger 
         group_duration: HOUR as u64,
         replication: 3,
     };
-    client.change(Change::CreateDatabase { name: name.to_owned(), policy }).await.unwrap();
+    client
+        .admin()
+        .change_metadata(Change::CreateDatabase { name: name.to_owned(), policy })
+        .await
+        .unwrap();
     let ledger = Ledger::new();
     let all = WriteOptions::at(Level::All);
     for group in 0..groups {
@@ -126,7 +130,8 @@ fn shards(client: &Client, database: &str) -> BTreeSet<ShardId> {
 /// The number of copies that their nodes report as incomplete, or an error if a node does not
 /// answer.
 async fn lacking(client: &Client) -> Result<usize, String> {
-    let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
+    let report =
+        client.admin().cluster_status(TIME_LIMIT).await.map_err(|error| error.to_string())?;
     let own = |(node, said): (NodeId, Result<MemberReport, String>)| {
         said.map(|said| said.lacking.iter().filter(|lacks| lacks.owner == node).count())
     };
@@ -199,13 +204,13 @@ fn databases_are_dropped_groups_expire_and_get_other_ends_amid_a_refill() {
                         let client = client.clone();
                         asked.spawn(async move {
                             let range = RepairRange::default();
-                            client.repair(shard, TWO, range, |_| {}).await.map(drop)
+                            client.admin().repair_shard(shard, TWO, range, |_| {}).await.map(drop)
                         });
                     }
                 }
                 sleep(Duration::from_millis(dice.next_u64() % 200)).await;
                 let which = dice.next_u64() as usize % changes.len();
-                client.change(changes.swap_remove(which)).await.unwrap();
+                client.admin().change_metadata(changes.swap_remove(which)).await.unwrap();
             }
 
             assert!(lacking(&client).await.unwrap() > 0, "everything was whole before the end");

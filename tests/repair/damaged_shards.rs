@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, RepairRange, WriteOptions};
+use quorate_client::{Client, WriteOptions, admin::RepairRange};
 use quorate_protocol::{
     batch::Batch,
     consistency::Level,
@@ -47,7 +47,8 @@ fn directory(cluster: &Cluster, client: &Client, node: NodeId) -> PathBuf {
 /// Waits until a node reports this notice and returns its text, or waits until the notice is gone.
 async fn told(client: &Client, node: NodeId, kind: &str, wanted: bool) -> Option<String> {
     wait_for(kind, TIME_LIMIT, async || {
-        let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
+        let report =
+            client.admin().cluster_status(TIME_LIMIT).await.map_err(|error| error.to_string())?;
         let said = report.members.into_iter().find(|(id, _)| *id == node);
         let said = said.and_then(|(_, said)| said.ok()).ok_or("it does not answer")?;
         let notices = said.notices.unwrap_or_default();
@@ -73,7 +74,7 @@ async fn lost(seed: u64, harm: fn(PathBuf)) -> (Cluster, Client, Ledger) {
     assert!(client.settle(TIME_LIMIT).await);
     for holder in [TWO, THREE] {
         let drop = HintsDo { target: ONE, action: HintAction::Drop, shard: None, force_any: false };
-        client.hints_do(holder, drop, TIME_LIMIT).await.unwrap();
+        client.admin().retry_or_drop_hints(holder, drop, TIME_LIMIT).await.unwrap();
     }
     sleep(JOURNAL_TRIM_TIME).await;
     cluster.stop(THREE).await;
@@ -218,7 +219,7 @@ fn a_flipped_bit_ends_in_a_repaired_copy_and_no_mark() {
                 cluster.wait_up(&client, &cluster.ids()).await;
             } else {
                 flip(&directory, text);
-                let verified = client.shard_verify(shard, THREE, TIME_LIMIT).await;
+                let verified = client.admin().verify_shard(shard, THREE, TIME_LIMIT).await;
                 assert!(verified.unwrap().found > 0);
             }
 
@@ -229,7 +230,10 @@ fn a_flipped_bit_ends_in_a_repaired_copy_and_no_mark() {
             wait_healthy(&client, &cluster.ids()).await;
             for node in cluster.ids() {
                 assert_eq!(export(&client, "db", Some(node)).await.unwrap(), written);
-                assert_eq!(client.shard_verify(shard, node, TIME_LIMIT).await.unwrap().found, 0);
+                assert_eq!(
+                    client.admin().verify_shard(shard, node, TIME_LIMIT).await.unwrap().found,
+                    0
+                );
             }
         }
         cluster.finish().await;
@@ -255,7 +259,7 @@ fn two_lost_directories_of_three_need_somebody_who_says_so() {
             let target = THREE;
             let action = HintAction::Drop;
             let drop = HintsDo { target, action, shard: None, force_any: false };
-            client.hints_do(holder, drop, TIME_LIMIT).await.unwrap();
+            client.admin().retry_or_drop_hints(holder, drop, TIME_LIMIT).await.unwrap();
         }
         sleep(JOURNAL_TRIM_TIME).await;
         for node in [ONE, TWO] {
@@ -279,7 +283,7 @@ fn two_lost_directories_of_three_need_somebody_who_says_so() {
         assert!(read.is_err(), "a quorum read misses what was acknowledged: {read:?}");
 
         let range = RepairRange { mode: RepairMode::Accept, ..RepairRange::default() };
-        client.repair(shard, first, range, |_| {}).await.unwrap();
+        client.admin().repair_shard(shard, first, range, |_| {}).await.unwrap();
         for node in [ONE, TWO] {
             told(&client, node, "damaged", false).await;
         }
@@ -326,7 +330,7 @@ fn a_loss_is_reported_while_its_mark_cannot_be_written() {
         fs::remove_dir_all(directory(&cluster, &client, ONE)).unwrap();
         sleep(Duration::from_secs(60)).await;
         told(&client, ONE, "damaged", true).await;
-        let report = client.survey(TIME_LIMIT).await.unwrap();
+        let report = client.admin().cluster_status(TIME_LIMIT).await.unwrap();
         let lacking = &report.members[0].1.as_ref().unwrap().lacking;
         assert!(lacking.iter().any(|lacks| lacks.owner == ONE), "the replica counts as sound");
         cluster.finish().await;
@@ -367,7 +371,7 @@ fn an_only_owner_refuses_reads_until_a_loss_is_accepted_and_keeps_damaged_files_
         }
 
         let range = RepairRange { mode: RepairMode::Accept, ..RepairRange::default() };
-        client.repair(shard, ONE, range, |_| {}).await.unwrap();
+        client.admin().repair_shard(shard, ONE, range, |_| {}).await.unwrap();
         told(&client, ONE, "damaged", false).await;
         ledger.check(&exports(&client, "db", &[ONE]).await).assert_whole();
 

@@ -4,7 +4,9 @@
 use std::{sync::Arc, time::Duration};
 
 use quorate_client::{
-    BucketDigest, Client, DigestRange, Env, Error, WriteOptions, connection::Connection,
+    Client, Env, Error, WriteOptions,
+    admin::{BucketDigest, DigestRange},
+    transport::connection::Connection,
 };
 use quorate_protocol::{
     code::Code,
@@ -40,7 +42,10 @@ async fn digests(
 ) -> Vec<(NodeId, Result<Vec<BucketDigest>, Error>)> {
     let mut all = Vec::new();
     for node in [ONE, TWO, THREE] {
-        all.push((node, client.shard_digest(shard(client), node, range, REQUEST_TIMEOUT).await));
+        all.push((
+            node,
+            client.admin().shard_digest(shard(client), node, range, REQUEST_TIMEOUT).await,
+        ));
     }
     all
 }
@@ -139,22 +144,23 @@ fn who_is_asked_answers_for_itself_or_says_why_not() {
         let owner = receipt.parts[0].copies[0].owner;
         let other = cluster.ids().into_iter().find(|node| *node != owner).unwrap();
         let range = DigestRange::default();
-        let ask =
-            async |shard, node| client.shard_digest(shard, node, range, REQUEST_TIMEOUT).await;
+        let ask = async |shard, node| {
+            client.admin().shard_digest(shard, node, range, REQUEST_TIMEOUT).await
+        };
         assert!(ask(shard, owner).await.is_ok());
         assert_eq!(ask(shard, other).await.unwrap_err().code(), Code::NotOwner);
         assert_eq!(ask(ShardId(999), owner).await.unwrap_err().code(), Code::ShardGone);
 
         let many = DigestRange { bucket: 1, ..range };
-        let found = client.shard_digest(shard, owner, many, REQUEST_TIMEOUT).await.unwrap();
+        let found = client.admin().shard_digest(shard, owner, many, REQUEST_TIMEOUT).await.unwrap();
         assert_eq!(found.len(), 1);
 
-        let report = client.shard_verify(shard, owner, REQUEST_TIMEOUT).await.unwrap();
+        let report = client.admin().verify_shard(shard, owner, REQUEST_TIMEOUT).await.unwrap();
         assert_eq!((report.found, report.problems.len()), (0, 0));
         cluster.node(owner).fold().await;
-        let report = client.shard_verify(shard, owner, REQUEST_TIMEOUT).await.unwrap();
+        let report = client.admin().verify_shard(shard, owner, REQUEST_TIMEOUT).await.unwrap();
         assert_eq!((report.found, report.runs, report.values, report.series), (0, 1, 3, 1));
-        let refused = client.shard_verify(shard, other, REQUEST_TIMEOUT).await.unwrap_err();
+        let refused = client.admin().verify_shard(shard, other, REQUEST_TIMEOUT).await.unwrap_err();
         assert_eq!(refused.code(), Code::NotOwner);
 
         cluster.stop(owner).await;

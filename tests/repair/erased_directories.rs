@@ -2,7 +2,7 @@
 
 use std::{fs, sync::Arc, time::Duration};
 
-use quorate_client::{RepairRange, WriteOptions};
+use quorate_client::{WriteOptions, admin::RepairRange};
 use quorate_protocol::{consistency::Level, id::NodeId};
 use quorate_tests::harness::{
     history::Ledger,
@@ -77,7 +77,8 @@ fn a_refill_has_its_share_on_every_owner_and_an_ordinary_repair_has_none() {
 
         let shard = client.map().shards().next().unwrap().shard.id;
         wait_for("a repair", TIME_LIMIT, async || {
-            let report = client.repair(shard, THREE, RepairRange::default(), |_| {}).await;
+            let report =
+                client.admin().repair_shard(shard, THREE, RepairRange::default(), |_| {}).await;
             let report = report.map_err(|error| error.to_string())?;
             report.unheard.is_empty().then_some(()).ok_or(format!("{report:?}"))
         })

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use quorate_client::RepairRange;
+use quorate_client::admin::RepairRange;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     cluster::Cluster,
@@ -47,7 +47,7 @@ async fn repair_once(world: &mut Loaded, victim: Option<(NodeId, Duration)>) -> 
     if let Some((victim, after)) = victim {
         let client = world.client.clone();
         let begun = tokio::spawn(async move {
-            client.repair(shard, THREE, RepairRange::default(), |_| {}).await
+            client.admin().repair_shard(shard, THREE, RepairRange::default(), |_| {}).await
         });
         sleep(after).await;
         world.cluster.crash(victim, Keep::Synced);
@@ -56,7 +56,8 @@ async fn repair_once(world: &mut Loaded, victim: Option<(NodeId, Duration)>) -> 
     }
     let begun = Instant::now();
     wait_for("a repair", TIME_LIMIT, async || {
-        match world.client.repair(shard, THREE, RepairRange::default(), |_| {}).await {
+        match world.client.admin().repair_shard(shard, THREE, RepairRange::default(), |_| {}).await
+        {
             Ok(report) if report.unheard.is_empty() => Ok(()),
             other => Err(format!("{other:?}")),
         }

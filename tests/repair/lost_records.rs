@@ -3,11 +3,11 @@
 
 use std::{fs, time::Duration};
 
-use quorate_client::{Client, Query, RepairRange, WriteOptions};
-use quorate_node::disk::MemoryDisk;
+use quorate_client::{Client, Query, WriteOptions, admin::RepairRange};
 use quorate_protocol::{
     consistency::Level, id::NodeId, map::Wish, message::RepairMode, point::Point,
 };
+use quorate_segment::disk::MemoryDisk;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     disk::JOURNAL,

@@ -9,12 +9,12 @@ use std::{
 
 use bytes::Bytes;
 use quorate_client::{Client, WriteOptions};
-use quorate_node::disk::Disk;
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, Version},
     message::{Mark, MarkInfo},
 };
+use quorate_segment::disk::Disk;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, host},
     disk::{HANDOFF, JOURNAL, MemoryDisk},
@@ -37,7 +37,11 @@ const DAMAGED: u32 = 4;
 /// Waits until `node` has a mark that `owner` lacks something that was damaged; all of its marks.
 async fn marked(client: &Client, what: &str, node: NodeId, owner: NodeId) -> Vec<MarkInfo> {
     wait_for(what, TIME_LIMIT, async || {
-        let marks = client.marks(node, TIME_LIMIT).await.map_err(|error| error.to_string())?;
+        let marks = client
+            .admin()
+            .repair_marks(node, TIME_LIMIT)
+            .await
+            .map_err(|error| error.to_string())?;
         let is_it = |mark: &MarkInfo| (mark.owner, mark.reason) == (owner, DAMAGED);
         if marks.iter().any(is_it) { Ok(marks) } else { Err(format!("{marks:?}")) }
     })
@@ -223,7 +227,11 @@ fn hints_that_are_lost_are_marked_for_their_target() {
             write(&client, "db", &[sample(0, n)], &all, &Ledger::new()).await.unwrap();
         }
         wait_for("the end of the mark", TIME_LIMIT * 20, async || {
-            let marks = client.marks(TWO, TIME_LIMIT).await.map_err(|error| error.to_string())?;
+            let marks = client
+                .admin()
+                .repair_marks(TWO, TIME_LIMIT)
+                .await
+                .map_err(|error| error.to_string())?;
             if marks.is_empty() { Ok(()) } else { Err(format!("{marks:?}")) }
         })
         .await;
@@ -255,7 +263,7 @@ fn a_mark_stays_while_the_digests_of_the_owners_differ() {
         let mark = Mark { shard: request.shard, owner: THREE, from: EPOCH, to: EPOCH };
         let holder = raw.connect(&map, ONE).await;
         holder.request(&mark, Bytes::new(), Instant::now() + TIME_LIMIT).await.unwrap();
-        let marks = async || client.marks(ONE, TIME_LIMIT).await.unwrap().len();
+        let marks = async || client.admin().repair_marks(ONE, TIME_LIMIT).await.unwrap().len();
         sleep(Duration::from_secs(5)).await;
         assert_eq!(marks().await, 1);
 

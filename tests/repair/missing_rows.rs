@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, RepairRange, RepairReport, WriteOptions};
+use quorate_client::{
+    Client, WriteOptions,
+    admin::{RepairRange, RepairReport},
+};
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, ShardId},
@@ -32,7 +35,7 @@ fn only_shard(client: &Client) -> ShardId {
 
 async fn repair(client: &Client, node: NodeId, mode: RepairMode) -> RepairReport {
     let range = RepairRange { mode, ..RepairRange::default() };
-    client.repair(only_shard(client), node, range, |_| {}).await.unwrap()
+    client.admin().repair_shard(only_shard(client), node, range, |_| {}).await.unwrap()
 }
 
 /// An operator drops what is kept for the last node.
@@ -41,7 +44,7 @@ async fn drop_hints(client: &Client) {
         let target = THREE;
         let action = HintAction::Drop;
         let drop = HintsDo { target, action, shard: None, force_any: false };
-        client.hints_do(holder, drop, TIME_LIMIT).await.unwrap();
+        client.admin().retry_or_drop_hints(holder, drop, TIME_LIMIT).await.unwrap();
     }
 }
 
@@ -93,7 +96,11 @@ fn a_repair_that_is_asked_for_later_is_done_by_itself_and_quickly() {
         let begun = Instant::now();
         repair(&client, THREE, RepairMode::Later).await;
         wait_for("the end of the mark", Duration::from_secs(5), async || {
-            let marks = client.marks(THREE, TIME_LIMIT).await.map_err(|error| error.to_string())?;
+            let marks = client
+                .admin()
+                .repair_marks(THREE, TIME_LIMIT)
+                .await
+                .map_err(|error| error.to_string())?;
             if marks.is_empty() { Ok(()) } else { Err(format!("{marks:?}")) }
         })
         .await;
@@ -117,10 +124,14 @@ fn an_owner_that_is_down_is_named_and_its_mark_stays_until_it_is_back() {
         );
         repair(&client, THREE, RepairMode::Later).await;
         tokio::time::sleep(TIME_LIMIT).await;
-        assert_eq!(client.marks(THREE, TIME_LIMIT).await.unwrap().len(), 1);
+        assert_eq!(client.admin().repair_marks(THREE, TIME_LIMIT).await.unwrap().len(), 1);
         cluster.restart(TWO).await;
         wait_for("the end of the mark", TIME_LIMIT, async || {
-            let marks = client.marks(THREE, TIME_LIMIT).await.map_err(|error| error.to_string())?;
+            let marks = client
+                .admin()
+                .repair_marks(THREE, TIME_LIMIT)
+                .await
+                .map_err(|error| error.to_string())?;
             if marks.is_empty() { Ok(()) } else { Err(format!("{marks:?}")) }
         })
         .await;
@@ -148,7 +159,11 @@ fn what_hints_were_too_old_for_comes_by_repair() {
         }
         assert!(client.settle(TIME_LIMIT).await);
         wait_for("marks", TIME_LIMIT * 10, async || {
-            let marks = client.marks(ONE, TIME_LIMIT).await.map_err(|error| error.to_string())?;
+            let marks = client
+                .admin()
+                .repair_marks(ONE, TIME_LIMIT)
+                .await
+                .map_err(|error| error.to_string())?;
             if marks.is_empty() { Err("none".to_owned()) } else { Ok(()) }
         })
         .await;
@@ -157,7 +172,7 @@ fn what_hints_were_too_old_for_comes_by_repair() {
         wait_healthy(&client, &cluster.ids()).await;
         for holder in [ONE, TWO] {
             wait_for("the end of the marks", TIME_LIMIT, async || {
-                let marks = client.marks(holder, TIME_LIMIT).await;
+                let marks = client.admin().repair_marks(holder, TIME_LIMIT).await;
                 let marks = marks.map_err(|error| error.to_string())?;
                 if marks.is_empty() { Ok(()) } else { Err(format!("{marks:?}")) }
             })
@@ -237,12 +252,16 @@ async fn ahead(seed: u64, others: bool) -> (Cluster, Client, Ledger) {
 /// The mark stays until that row has come, and then all is there.
 async fn comes_later(cluster: Cluster, client: &Client, ledger: &Ledger) {
     assert_eq!(
-        client.marks(THREE, TIME_LIMIT).await.unwrap().len(),
+        client.admin().repair_marks(THREE, TIME_LIMIT).await.unwrap().len(),
         1,
         "the mark is over too early"
     );
     wait_for("the end of the mark", TIME_LIMIT * 3, async || {
-        let marks = client.marks(THREE, TIME_LIMIT).await.map_err(|error| error.to_string())?;
+        let marks = client
+            .admin()
+            .repair_marks(THREE, TIME_LIMIT)
+            .await
+            .map_err(|error| error.to_string())?;
         if marks.is_empty() { Ok(()) } else { Err(format!("{marks:?}")) }
     })
     .await;

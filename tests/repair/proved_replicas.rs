@@ -137,7 +137,7 @@ fn a_directory_from_before_its_node_became_an_owner_counts_only_after_its_compar
         let added = world.cluster.ids().into_iter().find(|node| !before.contains(node)).unwrap();
         let [witness, third, leaving] = before[..] else { panic!("the owners are {before:?}") };
         let image = world.cluster.image(added);
-        world.client.change(Change::LeaveNode { node: leaving }).await.unwrap();
+        world.client.admin().change_metadata(Change::LeaveNode { node: leaving }).await.unwrap();
         wait_until("a new owner", async || owners(&world.client, shard).contains(&added)).await;
         sleep(seconds(1)).await;
         assert!(!is_being_refilled(&world.client, shard, added).await);

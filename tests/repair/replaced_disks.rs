@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use quorate_client::{Client, Query, RepairRange, WriteOptions};
+use quorate_client::{Client, Query, WriteOptions, admin::RepairRange};
 use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
@@ -130,14 +130,15 @@ fn accepted() -> RepairRange {
 async fn accept_all(client: &Client) {
     for place in client.map().shards() {
         let owner = place.shard.owners[0];
-        client.repair(place.shard.id, owner, accepted(), |_| {}).await.unwrap();
+        client.admin().repair_shard(place.shard.id, owner, accepted(), |_| {}).await.unwrap();
     }
 }
 
 /// Waits until no node that is up says that it lacks anything itself of these shards.
 async fn wait_whole(client: &Client, wanted: impl Fn(ShardId) -> bool) {
     wait_for("whole shards", TIME_LIMIT, async || {
-        let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
+        let report =
+            client.admin().cluster_status(TIME_LIMIT).await.map_err(|error| error.to_string())?;
         for (node, said) in report.members {
             let lacking = said.map(|said| said.lacking).unwrap_or_default();
             if lacking.iter().any(|replica| replica.owner == node && wanted(replica.shard)) {
@@ -155,7 +156,7 @@ fn a_shard_that_lost_two_copies_at_once_needs_somebody_who_says_so() {
         let mut world = world(5, 3, 2_470).await;
         let (shard, _) = lose_two(&mut world).await;
         let told = wait_for("what to do", TIME_LIMIT, async || {
-            let report = world.client.survey(Duration::from_secs(2)).await;
+            let report = world.client.admin().cluster_status(Duration::from_secs(2)).await;
             let members = report.map_err(|error| error.to_string())?.members;
             let said = members.into_iter().filter_map(|(_, said)| said.ok()?.notices).flatten();
             said.map(|notice| notice.detail)
@@ -185,7 +186,7 @@ fn accepting_a_loss_goes_on_without_whoever_has_asked() {
         let latency = Duration::from_millis(50);
         world.cluster.net().set_link(Link { latency, ..Link::default() });
         let mut told = 0;
-        let asked = world.client.repair(shard, new[0], accepted(), |_| told += 1);
+        let asked = world.client.admin().repair_shard(shard, new[0], accepted(), |_| told += 1);
         assert!(timeout(latency * 10, asked).await.is_err(), "it is done already");
         assert!(told > 0, "it does not say how far it is");
         wait_whole(&world.client, |of| of == shard).await;
@@ -213,7 +214,7 @@ fn what_an_owner_has_that_is_up_is_never_given_up() {
             write(&fast, DATABASE, &points, &all, &world.ledger).await.unwrap();
         }
         let (shard, new) = lose_two(&mut world).await;
-        let refused = world.client.repair(shard, new[0], accepted(), |_| {}).await;
+        let refused = world.client.admin().repair_shard(shard, new[0], accepted(), |_| {}).await;
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("is up") && refused.contains("ahead of this node's"), "{refused}");
 
@@ -283,9 +284,10 @@ fn a_new_member_takes_the_place_of_a_dead_one() {
         let map = world.client.map();
         let one = map.node(ONE).unwrap();
         let newcomer = map.node(new).unwrap();
-        let refused = world.client.change(take(THREE, one)).await.unwrap_err().to_string();
+        let refused =
+            world.client.admin().change_metadata(take(THREE, one)).await.unwrap_err().to_string();
         assert!(refused.contains("both have a replica of shard"), "{refused}");
-        let outcome = world.client.change(take(THREE, newcomer)).await.unwrap();
+        let outcome = world.client.admin().change_metadata(take(THREE, newcomer)).await.unwrap();
         assert_eq!(outcome, Outcome::Node(new));
         world.check_quorum().await;
         world.cluster.forget(THREE);
@@ -302,7 +304,8 @@ fn nodes_that_leave_in_turn_take_nothing_with_them() {
             let mut world = world(5, 3, 2_490 + seed).await;
             for node in [NodeId(5), NodeId(4)] {
                 wait_for("leave", TIME_LIMIT, async || {
-                    let outcome = world.client.change(Change::LeaveNode { node }).await;
+                    let outcome =
+                        world.client.admin().change_metadata(Change::LeaveNode { node }).await;
                     match outcome.map_err(|error| error.to_string())? {
                         Outcome::Refused { detail, .. } => Err(detail),
                         _ => Ok(()),
@@ -372,9 +375,13 @@ fn a_lost_owner_is_replaced_while_it_is_written_to_and_read_from() {
         let node = cluster.node_credentials("n4");
         let newcomer = cluster.client_as(node.clone(), Default::default()).await.unwrap();
 
-        let refused = newcomer.change(replace(instance)).await.unwrap_err().to_string();
+        let refused =
+            newcomer.admin().change_metadata(replace(instance)).await.unwrap_err().to_string();
         assert!(refused.contains("node n3 still answers at "), "{refused}");
-        assert!(client.change(replace(instance)).await.is_err(), "no client may ask for it");
+        assert!(
+            client.admin().change_metadata(replace(instance)).await.is_err(),
+            "no client may ask for it"
+        );
         cluster.stop(THREE).await;
 
         let pause = Duration::from_millis(20);
@@ -393,7 +400,7 @@ fn a_lost_owner_is_replaced_while_it_is_written_to_and_read_from() {
                 }
             }
         });
-        let outcome = newcomer.change(replace(instance)).await.unwrap();
+        let outcome = newcomer.admin().change_metadata(replace(instance)).await.unwrap();
         assert_eq!(outcome, Outcome::Node(FOUR));
         for writer in &writers {
             writer.acked(20).await;

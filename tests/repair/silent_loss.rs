@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::{RepairRange, env::Entropy};
+use quorate_client::{admin::RepairRange, transport::env::Entropy};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     cluster::Cluster,
@@ -73,7 +73,7 @@ fn points_taken_away_from_random_copies_under_load_all_come_back() {
             for node in nodes {
                 let client = world.client.clone();
                 repairs.spawn(async move {
-                    client.repair(shard, node, RepairRange::default(), |_| {}).await
+                    client.admin().repair_shard(shard, node, RepairRange::default(), |_| {}).await
                 });
             }
             for report in repairs.join_all().await {

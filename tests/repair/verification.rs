@@ -47,7 +47,11 @@ async fn stopped_node(count: usize, seed: u64) -> (Cluster, Vec<PathBuf>) {
     let client = cluster.client().await;
     let name = "default".to_owned();
     let policy = PolicySpec { name, duration: 0, group_duration: HOUR as u64, replication: 1 };
-    client.change(Change::CreateDatabase { name: "db".to_owned(), policy }).await.unwrap();
+    client
+        .admin()
+        .change_metadata(Change::CreateDatabase { name: "db".to_owned(), policy })
+        .await
+        .unwrap();
     let point = |hour: i64| {
         let point = Point::builder("m").field("text", "rotten".to_owned());
         point.at(EPOCH - (hour + 2) * HOUR).unwrap()

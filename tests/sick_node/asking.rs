@@ -192,17 +192,20 @@ fn a_drop_finds_a_node_that_answers_and_never_goes_to_a_second_one() {
         let drop_database = |name: &str| Change::DropDatabase { name: name.to_owned() };
         create_database(&client, "other", 3).await;
         cluster.net().partition(cluster.last_client_host(), host(FIRST));
-        within(SECOND / 2, "the drop", client.change(drop_database("other"))).await.unwrap();
+        within(SECOND / 2, "the drop", client.admin().change_metadata(drop_database("other")))
+            .await
+            .unwrap();
 
         sleep(SECOND).await;
         let second = cluster.client().await;
         cluster.wait_up(&second, &cluster.ids()).await;
         cluster.net().set_link(Link { latency: SECOND / 50, ..Link::default() });
         // The node has told its vitals, and falls silent before the request reaches it.
-        let (dropped, ()) = tokio::join!(second.change(drop_database("db")), async {
-            sleep(SECOND * 3 / 100).await;
-            cluster.net().partition(cluster.last_client_host(), host(FIRST));
-        });
+        let (dropped, ()) =
+            tokio::join!(second.admin().change_metadata(drop_database("db")), async {
+                sleep(SECOND * 3 / 100).await;
+                cluster.net().partition(cluster.last_client_host(), host(FIRST));
+            });
         let error = dropped.unwrap_err().to_string();
         assert!(error.contains("may still apply the change"), "{error}");
         assert_eq!(rows(&client).await, 1);

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::{Client, Query, WriteOptions, connection::Connection};
+use quorate_client::{Client, Query, WriteOptions, transport::connection::Connection};
 use quorate_protocol::{
     change::Change,
     code::Code,
@@ -309,7 +309,7 @@ fn a_call_that_needs_a_withdrawn_node_asks_again_and_any_other_leaves_a_hint() {
             // The node refuses more writes than would open its circuit breaker.
             for _ in 0..20 {
                 sleep(SECOND / 5).await;
-                let peers = scene.client.usage().peers;
+                let peers = scene.client.admin().usage().peers;
                 assert!(peers.iter().all(|peer| peer.state.name() == "up"), "{peers:?}");
             }
             let hints = total(&queues(&scene.client, &[ONE, THREE]).await.unwrap());

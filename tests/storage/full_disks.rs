@@ -85,7 +85,9 @@ fn a_cluster_with_full_disks_goes_on_when_there_is_room() {
         let policy = client.map().policies().next().unwrap().id;
         let large = || Change::CreateGroups { policy, times: vec![EPOCH; 2_000] };
         let mut made = 0;
-        while let Ok(Ok(_)) = timeout(Duration::from_secs(5), client.change(large())).await {
+        while let Ok(Ok(_)) =
+            timeout(Duration::from_secs(5), client.admin().change_metadata(large())).await
+        {
             made += 1;
             assert!(made < 500, "the disks are never full");
         }
@@ -100,7 +102,12 @@ fn a_cluster_with_full_disks_goes_on_when_there_is_room() {
 
         disks.iter().for_each(SmallDisk::clear);
         wait_for("a change", TIME_LIMIT, async || {
-            client.change(large()).await.map(drop).map_err(|error| error.to_string())
+            client
+                .admin()
+                .change_metadata(large())
+                .await
+                .map(drop)
+                .map_err(|error| error.to_string())
         })
         .await;
         wait_healthy(&client, &ids).await;

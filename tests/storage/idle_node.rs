@@ -183,7 +183,7 @@ fn a_trickle_leaves_the_small_files_alone_for_ten_minutes_and_survives_a_power_c
         cluster.restart(ONE).await;
         cluster.wait_up(&client, &[ONE]).await;
         ledger.check(&[(ONE, export(&client, "db", Some(ONE)).await.unwrap())]).assert_whole();
-        assert_eq!(client.marks(ONE, IDLE).await.unwrap(), []);
+        assert_eq!(client.admin().repair_marks(ONE, IDLE).await.unwrap(), []);
         cluster.finish().await;
     });
 }

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_certs::UnixTime;
-use quorate_client::{WriteOptions, connection::RequestError};
+use quorate_client::{WriteOptions, transport::connection::RequestError};
 use quorate_protocol::{
     code::Code,
     id::{FieldId, MetaIndex, NodeId, Version},

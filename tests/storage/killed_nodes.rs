@@ -125,7 +125,10 @@ fn all_nodes_killed_at_once_come_back_with_everything_acknowledged() {
         let pids: Vec<i32> = ids.iter().map(|id| scene.cluster.pid(*id)).collect();
         scene.cluster.kill_all(&ids).await;
         assert!(pids.into_iter().all(gone));
-        wait_until("the client has noticed", async || scene.client.up().is_empty()).await;
+        wait_until("the client has noticed", async || {
+            scene.client.admin().connected_nodes().is_empty()
+        })
+        .await;
         for id in &ids {
             scene.cluster.restart(*id).await;
         }

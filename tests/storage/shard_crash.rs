@@ -3,7 +3,7 @@
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use quorate_client::{Client, WriteOptions};
-use quorate_node::shard::verify_dir;
+use quorate_node_shard::verify_dir;
 use quorate_protocol::{id::NodeId, point::Point};
 use quorate_tests::harness::{
     dice::Dice,

@@ -8,8 +8,8 @@ use std::{
     process::{Command, Output},
 };
 
-use quorate_client::{ClientConfig, WriteOptions};
-use quorate_node::shard::Config;
+use quorate_client::{WriteOptions, config::ClientConfig};
+use quorate_node_shard::Config;
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, Sequence, ShardId},

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_client::{Client, WriteOptions, error::WriteErrorKind, receipt::CopyState};
+use quorate_client::{Client, WriteOptions, error::WriteErrorKind, write::CopyState};
 use quorate_protocol::{code::Code, consistency::Level, id::NodeId};
 use quorate_tests::harness::{
     history::Ledger,
@@ -91,7 +91,7 @@ fn words(words: &[&str]) -> Vec<OsString> {
 async fn ready(client: &Client, cluster: &Processes) {
     wait_healthy(client, &cluster.ids()).await;
     wait_for("connections", TIME_LIMIT, async || {
-        let up = client.up();
+        let up = client.admin().connected_nodes();
         if up == cluster.ids() { Ok(()) } else { Err(format!("{up:?}")) }
     })
     .await;
@@ -132,7 +132,7 @@ fn no_owner_s_acknowledgement_overtakes_its_sync() {
                 let receipt = write(&client, "db", &point, &all, &ledger).await.unwrap();
                 writes.push((begun, now()));
                 let copies = &receipt.parts[0].copies;
-                let stored = |copy: &quorate_client::receipt::OwnerCopy| {
+                let stored = |copy: &quorate_client::write::OwnerCopy| {
                     matches!(copy.state, CopyState::Stored { .. })
                 };
                 assert!(copies.len() == 3 && copies.iter().all(stored), "{copies:?}");

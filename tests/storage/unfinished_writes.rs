@@ -59,7 +59,7 @@ async fn cut(nodes: u32, missing: std::ops::Range<usize>) -> (Loaded, usize, usi
 
     world.cluster.restart(last).await;
     world.cluster.wait_up(&world.client, &world.cluster.ids()).await;
-    assert_eq!(world.client.marks(last, TIME_LIMIT).await.unwrap(), []);
+    assert_eq!(world.client.admin().repair_marks(last, TIME_LIMIT).await.unwrap(), []);
     wait_for("compared replicas", TIME_LIMIT, async || compared(&world.client).await).await;
     let copy = path.with_file_name("quarantine").join("unfinished-00000000000000000001");
     assert!(world.cluster.memory(last).content(&copy).is_some(), "nothing was set aside");

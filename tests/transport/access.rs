@@ -11,7 +11,10 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use quorate_certs::{Credentials, Role, Roles, UnixTime};
-use quorate_client::{config::TransportConfig, env::BoxFuture, lane::framed::FrameWriter};
+use quorate_client::{
+    config::TransportConfig,
+    transport::{env::BoxFuture, lane::framed::FrameWriter},
+};
 use quorate_node::{
     endpoint,
     server::{Greeting, Server, Service},

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::pool::{Member, Pool};
+use quorate_client::transport::pool::{Member, Pool};
 use quorate_protocol::id::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -3,8 +3,10 @@
 use quorate_certs::{Authority, Credentials, Existing, Roles, UnixTime};
 use quorate_client::{
     config::TransportConfig,
-    connection::{ConnectError, Local},
-    env::Env,
+    transport::{
+        connection::{ConnectError, Local},
+        env::Env,
+    },
 };
 use quorate_node::endpoint::{self, BindError};
 use quorate_protocol::id::{ClusterId, NodeId};

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{config::TransportConfig, connection::Connection};
+use quorate_client::{config::TransportConfig, transport::connection::Connection};
 use quorate_protocol::message::Ping;
 use quorate_tests::harness::net::{Link, SimNet, Uplink};
 use tokio::time::{Instant, sleep};

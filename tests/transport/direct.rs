@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::{
+use quorate_client::transport::{
     connection::{Dialer, Lost},
     env::Env,
 };

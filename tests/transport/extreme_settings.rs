@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{config::TransportConfig, pool::Pool};
+use quorate_client::{config::TransportConfig, transport::pool::Pool};
 use quorate_protocol::{id::NodeId, message::Ping};
 use tokio::time::{sleep, timeout};
 

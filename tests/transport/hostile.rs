@@ -7,7 +7,7 @@ use quinn::ConnectionError;
 use quorate_certs::{Credentials, SERVER_NAME};
 use quorate_client::{
     config::TransportConfig,
-    lane::framed::{FrameReader, FrameWriter},
+    transport::lane::framed::{FrameReader, FrameWriter},
 };
 use quorate_protocol::{
     code::{Close, Code},

@@ -6,7 +6,7 @@
 
 use std::{cell::Cell, collections::BTreeSet, sync::Arc, time::Duration};
 
-use quorate_client::{Client, ClientConfig, WriteOptions};
+use quorate_client::{Client, WriteOptions, config::ClientConfig};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     history::Ledger,
@@ -185,7 +185,7 @@ fn hosts_that_vanish_addresses_that_change_and_links_of_other_sizes_cost_no_writ
             .await;
 
         let connections = |client: &Client| -> BTreeSet<(NodeId, u64)> {
-            client.traffic().iter().map(|node| (node.node, node.connection)).collect()
+            client.admin().traffic().iter().map(|node| (node.node, node.connection)).collect()
         };
         let before = connections(&scene.client);
         assert_eq!(before.len(), 3, "{before:?}");
@@ -207,7 +207,7 @@ fn hosts_that_vanish_addresses_that_change_and_links_of_other_sizes_cost_no_writ
         }
 
         let sizes = |client: &Client| -> Vec<u16> {
-            client.traffic().iter().map(|node| node.mtu).collect()
+            client.admin().traffic().iter().map(|node| node.mtu).collect()
         };
         let wide = sizes(&scene.client);
         assert!(wide.len() == 3 && wide.iter().all(|mtu| *mtu > 5_000), "{wide:?}");

@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::{config::TransportConfig, lane::framed::FrameWriter};
+use quorate_client::{config::TransportConfig, transport::lane::framed::FrameWriter};
 use quorate_node::{endpoint, limits::LimitsConfig};
 use quorate_protocol::{
     code::Close,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_certs::SERVER_NAME;
 use quorate_client::{
     config::TransportConfig,
-    connection::{Lost, RequestError, client_config},
+    transport::connection::{Lost, RequestError, client_config},
 };
 use quorate_node::endpoint;
 use quorate_protocol::{id::NodeId, message::Ping};

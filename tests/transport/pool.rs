@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::{
+use quorate_client::transport::{
     connection::{ConnectError, Lost},
     pool::{DownReason, PeerState, Pool},
 };
@@ -210,7 +210,7 @@ fn a_peer_that_went_silent_is_shown_after_a_ping_and_trusted_by_degrees() {
         let again = peer.wait_up().await.unwrap();
         assert!(matches!(peer.state(), PeerState::Trial(_)), "{:?}", peer.state());
 
-        let passes = |peer: &quorate_client::pool::PeerHandle| -> Vec<_> {
+        let passes = |peer: &quorate_client::transport::pool::PeerHandle| -> Vec<_> {
             std::iter::from_fn(|| peer.admit()).take(100).collect()
         };
         for allowed in [1, 2, 4, 8, 16] {
@@ -218,7 +218,7 @@ fn a_peer_that_went_silent_is_shown_after_a_ping_and_trusted_by_degrees() {
             drop(passes(&peer));
             let passes = passes(&peer);
             assert_eq!(passes.len(), allowed);
-            passes.into_iter().for_each(quorate_client::pool::Pass::worked);
+            passes.into_iter().for_each(quorate_client::transport::pool::Pass::worked);
         }
 
         let mut state = peer.watch();

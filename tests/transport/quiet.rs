@@ -57,7 +57,8 @@ fn a_node_that_knows_no_quiet_connections_keeps_them_open() {
         let credentials = node_credentials("n1");
         let config = TransportConfig::default();
         let (node, _) = endpoint::bind(&net.env(host(1)), on(1), &credentials, &config).unwrap();
-        let quiet = quorate_client::connection::client_config(&client_credentials(), &config);
+        let quiet =
+            quorate_client::transport::connection::client_config(&client_credentials(), &config);
         let client = sim_dialer(&net);
         let dial =
             client.endpoint().connect_with(quiet.unwrap(), on(1), quorate_certs::SERVER_NAME);

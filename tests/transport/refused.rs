@@ -12,8 +12,10 @@ use quorate_certs::{
 };
 use quorate_client::{
     config::TransportConfig,
-    connection::{ConnectError, Local, close_code},
-    pool::{DownReason, Member, PeerState, Pool},
+    transport::{
+        connection::{ConnectError, Local, close_code},
+        pool::{DownReason, Member, PeerState, Pool},
+    },
 };
 use quorate_protocol::{
     code::Close,

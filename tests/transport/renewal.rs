@@ -8,8 +8,10 @@ use quorate_certs::{
 };
 use quorate_client::{
     config::TransportConfig,
-    connection::{ConnectError, Lost},
-    pool::{Member, PeerState, Pool},
+    transport::{
+        connection::{ConnectError, Lost},
+        pool::{Member, PeerState, Pool},
+    },
 };
 use quorate_protocol::{code::Close, id::NodeId, message::Ping};
 use tokio::{

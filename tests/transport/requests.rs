@@ -5,8 +5,10 @@ use std::{sync::Arc, sync::atomic::Ordering, time::Duration};
 use bytes::Bytes;
 use quorate_client::{
     config::TransportConfig,
-    connection::{NotSent, RequestError},
-    env::Env,
+    transport::{
+        connection::{NotSent, RequestError},
+        env::Env,
+    },
 };
 use quorate_protocol::{
     change::{Change, NewField},
@@ -240,7 +242,10 @@ fn a_stopping_node_finishes_what_it_has_begun() {
         let (_, echoed) = begun.await.unwrap();
         assert_eq!(echoed, "0123456789");
         let lost = connection.closed().await;
-        assert!(matches!(lost, quorate_client::connection::Lost::Closed { .. }), "{lost}");
+        assert!(
+            matches!(lost, quorate_client::transport::connection::Lost::Closed { .. }),
+            "{lost}"
+        );
         let node = stopping.await.unwrap();
         assert_eq!(node.server.sessions(), 0);
 

@@ -1,6 +1,6 @@
 //! What peers notice of a node that was killed and is there again.
 
-use quorate_client::{config::TransportConfig, connection::Lost};
+use quorate_client::{config::TransportConfig, transport::connection::Lost};
 use quorate_node::endpoint::ResetKey;
 use tokio::time::Instant;
 

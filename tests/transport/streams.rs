@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{config::TransportConfig, connection::RequestError, env::Env};
+use quorate_client::{
+    config::TransportConfig,
+    transport::{connection::RequestError, env::Env},
+};
 use quorate_protocol::{
     code::Code,
     id::{MetaIndex, ShardId},

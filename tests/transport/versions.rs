@@ -6,8 +6,10 @@ use bytes::Bytes;
 use quinn::{ConnectionError, crypto::rustls::QuicServerConfig};
 use quorate_client::{
     config::TransportConfig,
-    connection::{ConnectError, Dialer, Local, alert, close_code},
-    lane::framed::{FrameReader, FrameWriter},
+    transport::{
+        connection::{ConnectError, Dialer, Local, alert, close_code},
+        lane::framed::{FrameReader, FrameWriter},
+    },
 };
 use quorate_protocol::{
     code::Close,

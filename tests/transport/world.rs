@@ -13,8 +13,10 @@ use bytes::Bytes;
 use quorate_certs::{Authority, Config, Credentials, Roles, UnixTime};
 use quorate_client::{
     config::TransportConfig,
-    connection::{Connection, Dialer, Local},
-    env::{BoxFuture, Env},
+    transport::{
+        connection::{Connection, Dialer, Local},
+        env::{BoxFuture, Env},
+    },
 };
 use quorate_node::{
     endpoint::{self, Port, ResetKey},

@@ -4,14 +4,18 @@
 use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
 use quorate_client::{
-    Client, Level, Point, Pushed, Spool, Version, WriteError, WriteOptions, Writer,
-    admin::PolicyOptions, writer::WriterConfig,
+    Client, Level, Point, WriteOptions, Writer,
+    admin::PolicyOptions,
+    error::WriteError,
+    spool::Spool,
+    write::Version,
+    writer::{Pushed, WriterConfig},
 };
-use quorate_node::{
+use quorate_protocol::{code::Code, id::NodeId};
+use quorate_segment::{
     disk::{Keep, MemoryDisk},
     executor::Executor,
 };
-use quorate_protocol::{code::Code, id::NodeId};
 use quorate_tests::harness::{
     cluster::{Cluster, host},
     limit::simulated,

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, time::Duration};
 use quorate_client::{
     Client, WriteOptions,
     error::{Certainty, WriteErrorKind},
-    receipt::CopyState,
+    write::CopyState,
 };
 use quorate_protocol::batch::Batch;
 use quorate_protocol::{consistency::Level, id::NodeId, point::Point};

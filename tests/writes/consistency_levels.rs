@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use quorate_client::{
     Client, WriteOptions,
     error::{Certainty, WriteErrorKind},
-    receipt::CopyState,
+    write::CopyState,
 };
 use quorate_protocol::{batch::Batch, code::Code, consistency::Level, id::NodeId, point::Point};
 use quorate_tests::harness::{
@@ -89,7 +89,7 @@ fn levels_are_reached_or_refused_at_once_with_nodes_down() {
 }
 
 /// Checks a receipt when `up` of three owners are up. The nodes with the highest ids are down.
-fn check_copies(copies: &[quorate_client::receipt::OwnerCopy], level: Level, up: u64) {
+fn check_copies(copies: &[quorate_client::write::OwnerCopy], level: Level, up: u64) {
     let stored = copies.iter().filter(|copy| matches!(copy.state, CopyState::Stored { .. }));
     let stored = u64::try_from(stored.count()).unwrap();
     let required = u64::try_from(level.required(3)).unwrap();

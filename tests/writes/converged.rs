@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use quorate_client::{
-    Client, Lacking, NotConverged, Receipt, WriteOptions,
-    receipt::{CopyState, PartReceipt},
-    write::Step,
+    Client, WriteOptions,
+    error::{Lacking, NotConverged},
+    write::{CopyState, PartReceipt, Receipt, Step},
 };
 use quorate_protocol::{
     change::Change,
@@ -94,7 +94,7 @@ async fn lacks(client: &Client, receipt: &Receipt, reason: Lacking) {
 async fn drop_hints(client: &Client, holder: NodeId) -> u64 {
     let action = HintAction::Drop;
     let drop = HintsDo { target: THREE, action, shard: None, force_any: false };
-    client.hints_do(holder, drop, TIME_LIMIT).await.unwrap().done
+    client.admin().retry_or_drop_hints(holder, drop, TIME_LIMIT).await.unwrap().done
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn a_holder_that_is_lost_is_named_and_one_that_leaves_is_followed() {
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         let (receipt, holder) = missed(&client, 1, Level::Quorum, &ledger).await;
-        let handed = client.hand_on(holder, TIME_LIMIT).await.unwrap();
+        let handed = client.admin().transfer_hints(holder, TIME_LIMIT).await.unwrap();
         assert_eq!((handed.moved, handed.pending), (1, 0));
         let (said, _) = ask(&client, &receipt, 2).await;
         assert_eq!(said.unwrap_err().reason, Lacking::OnItsWay { holder });
@@ -487,7 +487,7 @@ fn a_holder_that_was_removed_is_told_until_the_batch_was_sent_again() {
         let ((holder, target), _) = kept.next().unwrap();
         assert_eq!((*target, kept.next()), (five, None));
         cluster.stop(*holder).await;
-        client.change(Change::LeaveNode { node: *holder }).await.unwrap();
+        client.admin().change_metadata(Change::LeaveNode { node: *holder }).await.unwrap();
         owner_lacks(&client, &receipt, five, Lacking::HolderGone { holder: *holder }).await;
 
         cluster.restart(five).await;

@@ -8,12 +8,14 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
-use quorate_client::{Client, Level, Point, Spool, Version, WriteOptions, admin::DeleteQuery};
-use quorate_node::{
+use quorate_client::{
+    Client, Level, Point, WriteOptions, admin::DeleteQuery, spool::Spool, write::Version,
+};
+use quorate_protocol::{code::Code, id::NodeId};
+use quorate_segment::{
     disk::{Keep, MemoryDisk},
     executor::Executor,
 };
-use quorate_protocol::{code::Code, id::NodeId};
 use quorate_tests::harness::{
     archive::extract,
     cluster::{Cluster, host},

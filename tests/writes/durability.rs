@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_client::{WriteOptions, receipt::CopyState};
-use quorate_node::journal::Durability;
+use quorate_client::{WriteOptions, write::CopyState};
+use quorate_node_base::journal::Durability;
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, Version},

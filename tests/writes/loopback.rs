@@ -30,7 +30,10 @@ fn every_level_with_all_nodes_up_then_one_down_then_all_again() {
         }
 
         cluster.stop(NodeId(2)).await;
-        wait_until("the client has noticed", async || client.up() == [NodeId(1), NodeId(3)]).await;
+        wait_until("the client has noticed", async || {
+            client.admin().connected_nodes() == [NodeId(1), NodeId(3)]
+        })
+        .await;
         for level in levels {
             let result = write(&client, "db", &[next()], &WriteOptions::at(level), &ledger).await;
             assert_eq!(result.is_ok(), level != Level::All, "{level}: {result:?}");

@@ -5,14 +5,18 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_client::{
-    Client, Code, Level, Point, Pushed, Receipt, Spool, WriteOptions, WriterConfig,
-    admin::DeleteQuery, write::Step,
+    Client, Level, Point, WriteOptions,
+    admin::DeleteQuery,
+    error::Code,
+    spool::Spool,
+    write::{Receipt, Step},
+    writer::{Pushed, WriterConfig},
 };
-use quorate_node::{disk::MemoryDisk, executor::Executor};
 use quorate_protocol::{
     id::{NodeId, Version},
     message::OrderedWrite,
 };
+use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
     limit::simulated,

@@ -3,9 +3,12 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use quorate_client::{
-    Batch, Client, LineOptions, WriteOptions,
+    Batch, Client, WriteOptions,
     error::{Certainty, RowId, WriteErrorKind},
-    line::{Precision, Reason},
+    write::{
+        LineOptions,
+        line::{Precision, Reason},
+    },
 };
 use quorate_protocol::{
     code::Code,

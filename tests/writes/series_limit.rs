@@ -1,6 +1,9 @@
 //! The limit on series: what it refuses, what goes on, and what never counts.
 
-use quorate_client::{Client, WriteError, WriteOptions, error::Certainty};
+use quorate_client::{
+    Client, WriteOptions,
+    error::{Certainty, WriteError},
+};
 use quorate_protocol::{code::Code, consistency::Level, id::NodeId, point::Point};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use quorate_certs::{Existing, Role, UnixTime};
-use quorate_client::{Client, ClientConfig, Env};
-use quorate_node::disk::Keep;
+use quorate_client::{Client, Env, config::ClientConfig};
 use quorate_protocol::{code::Code, id::NodeId};
+use quorate_segment::disk::Keep;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     limit::simulated,

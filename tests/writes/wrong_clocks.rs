@@ -181,7 +181,7 @@ fn a_leader_a_month_ahead_deletes_nothing_live() {
         let duration = 2 * HOUR;
         let policy = PolicySpec { name, duration, group_duration: HOUR, replication: 3 };
         let create = Change::CreateDatabase { name: "db".to_owned(), policy };
-        client.change(create).await.unwrap();
+        client.admin().change_metadata(create).await.unwrap();
 
         let now = cluster.client_env().clock.wall_ns() as i64;
         let point = Point::builder("cpu").field("n", 1_i64).at(now).unwrap();
@@ -234,7 +234,11 @@ fn clocks_that_were_corrected_since_their_last_reading_delete_nothing() {
         let client = cluster.client().await;
         let name = "default".to_owned();
         let policy = PolicySpec { name, duration: 2 * HOUR, group_duration: HOUR, replication: 3 };
-        client.change(Change::CreateDatabase { name: "db".to_owned(), policy }).await.unwrap();
+        client
+            .admin()
+            .change_metadata(Change::CreateDatabase { name: "db".to_owned(), policy })
+            .await
+            .unwrap();
         put(&client, 1, Level::All).await;
 
         // The nodes read and believe the wrong clocks between two checks of the retention.
@@ -360,7 +364,7 @@ fn versions_outlive_restarts_also_those_of_hints() {
         put(&fast, 1, Level::Any).await;
 
         for node in &holders {
-            cluster.crash(*node, quorate_node::disk::Keep::Synced);
+            cluster.crash(*node, quorate_segment::disk::Keep::Synced);
         }
         for node in &holders {
             cluster.restart(*node).await;

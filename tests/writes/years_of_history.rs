@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Client, Code, NodeId, WriteOptions, WriterConfig};
+use quorate_client::{Client, WriteOptions, admin::NodeId, error::Code, writer::WriterConfig};
 use quorate_protocol::{
     change::{Change, MAX_NEW_GROUPS, PolicySpec},
     point::Point,
@@ -27,7 +27,11 @@ async fn database_of_days(client: &Client, name: &str) {
         group_duration: DAY as u64,
         replication: 3,
     };
-    client.change(Change::CreateDatabase { name: name.to_owned(), policy }).await.unwrap();
+    client
+        .admin()
+        .change_metadata(Change::CreateDatabase { name: name.to_owned(), policy })
+        .await
+        .unwrap();
 }
 
 /// A point of each day before the epoch, the days in mixed order.

@@ -21,6 +21,7 @@ impl Authority {
     ///
     /// # Errors
     /// A name that `dir` has for another kind of holder, or with its key; as [`Self::issue_node`].
+    #[doc(hidden)]
     pub fn invite(
         &self,
         dir: &Path,

@@ -31,6 +31,7 @@ pub(super) struct CertificateHolder {
     validity: Validity,
 }
 
+#[doc(hidden)]
 impl Authority {
     /// Makes a new certificate and key for the holder of `dir/name/tls.crt`, in its place; returns
     /// `dir/name`. If the key is not there, since the certificate was requested, the new one is for
@@ -65,7 +66,6 @@ impl Authority {
     ///
     /// # Errors
     /// No certificate there, or one of another cluster.
-    #[doc(hidden)]
     pub fn days(&self, dir: &Path, name: &str) -> Result<u32, IssueError> {
         let Validity { not_before, not_after } = self.holder(dir, name)?.validity;
         let seconds =

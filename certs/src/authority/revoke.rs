@@ -20,6 +20,7 @@ use crate::validity::{Moment, Standing};
 /// The revoked certificates, each with the time of its revocation.
 pub(super) type RevokedSerials = BTreeMap<Serial, Moment>;
 
+#[doc(hidden)]
 impl Authority {
     /// Adds certificates to the list `dir/ca.crl`, and copies the list beside every certificate in
     /// `dir`. Nodes and clients that watch their directories refuse these certificates once the
@@ -49,7 +50,6 @@ impl Authority {
     ///
     /// # Errors
     /// A damaged list, or an I/O error.
-    #[doc(hidden)]
     pub fn revoked(dir: &Path) -> Result<Vec<Serial>, IssueError> {
         let (entries, _) = read(dir)?;
         Ok(entries.into_keys().collect())

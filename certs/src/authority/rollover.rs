@@ -15,6 +15,7 @@ use crate::load::read_certificates;
 use crate::publish::{Existing, NewFile, publish};
 use crate::revocation::CRL;
 
+#[doc(hidden)]
 impl Authority {
     /// Makes a new CA for the same cluster. From now on `dir/ca.crt` and the one beside every
     /// certificate in `dir` name both, and the new one signs. The old key is gone.

@@ -39,7 +39,10 @@ use std::{
 
 use futures_util::FutureExt;
 use hyper::{HeaderMap, Method, StatusCode};
-use quorate_client::{Access as Rights, Client, ClusterMap, Token};
+use quorate_client::{
+    Client,
+    admin::{Access as Rights, ClusterMap, Token},
+};
 use quorate_influxql::{Name, Owner};
 use quorate_protocol::id::MetaIndex;
 use tokio::{sync::watch, time::timeout};

@@ -33,15 +33,6 @@ pub(crate) enum IpOrHostName {
 }
 
 impl ListenAddress {
-    /// The address, if it is written with an IP address.
-    #[must_use]
-    pub const fn literal(&self) -> Option<SocketAddr> {
-        match self.0 {
-            IpOrHostName::Ip(addr) => Some(addr),
-            IpOrHostName::Name(..) => None,
-        }
-    }
-
     /// The port.
     #[must_use]
     pub const fn port(&self) -> u16 {
@@ -52,6 +43,7 @@ impl ListenAddress {
     }
 
     /// Changes the port.
+    #[doc(hidden)]
     pub fn set_port(&mut self, new: u16) {
         match &mut self.0 {
             IpOrHostName::Ip(addr) => addr.set_port(new),
@@ -66,10 +58,15 @@ impl From<SocketAddr> for ListenAddress {
     }
 }
 
-impl FromStr for ListenAddress {
-    type Err = String;
+/// A text is not a [`ListenAddress`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is no address; write IP:PORT, NAME:PORT, or :PORT for all addresses")]
+pub struct AddressError(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for ListenAddress {
+    type Err = AddressError;
+
+    fn from_str(text: &str) -> Result<Self, AddressError> {
         let is_name = |host: &str| {
             host.chars().all(|character| character.is_alphanumeric() || "-_.".contains(character))
         };
@@ -77,16 +74,15 @@ impl FromStr for ListenAddress {
             let (host, port) = text.rsplit_once(':').filter(|(host, _)| is_name(host))?;
             Some(IpOrHostName::Name(host.to_owned(), port.parse().ok()?))
         };
-        text.parse().ok().map(IpOrHostName::Ip).or_else(named).map(Self).ok_or_else(|| {
-            format!("{text:?} is no address; write IP:PORT, NAME:PORT, or :PORT for all addresses")
-        })
+        let address = text.parse().ok().map(IpOrHostName::Ip).or_else(named);
+        address.map(Self).ok_or_else(|| AddressError(text.to_owned()))
     }
 }
 
 impl TryFrom<String> for ListenAddress {
-    type Error = String;
+    type Error = AddressError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, AddressError> {
         text.parse()
     }
 }
@@ -169,7 +165,8 @@ mod tests {
             assert_eq!(text.parse::<ListenAddress>().unwrap().to_string(), text);
         }
         for text in ["", "2003", "localhost", "::1:2003", ":70000", "udp://host:1"] {
-            assert!(text.parse::<ListenAddress>().unwrap_err().contains(":PORT"), "{text}");
+            let error = text.parse::<ListenAddress>().unwrap_err();
+            assert!(error.to_string().contains(":PORT"), "{text}");
         }
     }
 

@@ -2,23 +2,19 @@
 
 mod memory;
 
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use documented::{Documented, DocumentedFields};
-use quorate_client::ClientConfig;
+use quorate_client::config::ClientConfig;
 use quorate_influxql::Limits;
 use quorate_protocol::consistency::Level;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use crate::address::ListenAddress;
 
-/// Unused. It stays for programs that were written against a release.
-#[doc(hidden)]
-pub const GATEWAY_SOURCE: &str = include_str!("config.rs");
-
 /// The settings of a gateway: who may send to it, its defaults for requests, and its limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
-#[serde(default, deny_unknown_fields, remote = "Self")]
+#[serde(default, deny_unknown_fields)]
 pub struct GatewayConfig {
     /// The certificate for HTTPS: a PEM file with the whole chain, or a directory made by
     /// 'quorate certs node --san HOST', whose ca.crt senders must then trust. None by default: the
@@ -60,8 +56,7 @@ pub struct GatewayConfig {
     /// Proxmox VE sends it. None by default. UDP has no authentication and no encryption: everybody
     /// who reaches the address can write. `:8089` means all IPv4 and IPv6 addresses, and a host
     /// name means all addresses of that name.
-    #[serde(skip)]
-    pub udp: Option<SocketAddr>,
+    pub udp: Option<ListenAddress>,
     /// The database of the lines that come to `udp`. None by default. Until it exists, they are
     /// dropped and counted.
     pub udp_database: Option<String>,
@@ -77,8 +72,7 @@ pub struct GatewayConfig {
     /// An address such as `:2003` at which the gateway takes Graphite's plain text, over both TCP
     /// and UDP. None by default. Graphite has no authentication and no encryption: everybody who
     /// reaches the address can write. It serves one connection for each 8 KiB of `buffer_bytes`.
-    #[serde(skip)]
-    pub graphite: Option<SocketAddr>,
+    pub graphite: Option<ListenAddress>,
     /// The database of Graphite's points. Default `graphite`. Until it exists, they are dropped and
     /// counted.
     pub graphite_database: String,
@@ -97,8 +91,7 @@ pub struct GatewayConfig {
     /// A UDP address at which the gateway takes the packets of collectd's plugin `network`. None by
     /// default. There is no authentication: everybody who reaches the address can write. Signatures
     /// are not checked, and encrypted packets are dropped and counted.
-    #[serde(skip)]
-    pub collectd: Option<SocketAddr>,
+    pub collectd: Option<ListenAddress>,
     /// The database of collectd's points. Default `collectd`. Until it exists, they are dropped and
     /// counted.
     pub collectd_database: String,
@@ -181,16 +174,6 @@ pub struct GatewayConfig {
     pub known_series_wait_ms: u64,
     /// The limits of queries.
     pub query: Limits,
-    /// Not a setting of its own: the address of `udp` in any form. It counts while that field is
-    /// `None`.
-    #[serde(rename = "udp")]
-    pub udp_name: Option<ListenAddress>,
-    /// Not a setting of its own: the same for `graphite`.
-    #[serde(rename = "graphite")]
-    pub graphite_name: Option<ListenAddress>,
-    /// Not a setting of its own: the same for `collectd`.
-    #[serde(rename = "collectd")]
-    pub collectd_name: Option<ListenAddress>,
     /// Not a setting: the file descriptors that the program has left for Graphite's connections, if
     /// they are limited.
     #[doc(hidden)]
@@ -201,31 +184,6 @@ pub struct GatewayConfig {
     #[doc(hidden)]
     #[serde(skip)]
     pub trusts_local_proxies: bool,
-}
-
-// The released fields of the listeners' addresses cannot hold a name. These two implementations
-// wrap the derived code, so that a file has one setting for both fields.
-impl Serialize for GatewayConfig {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let [udp_name, graphite_name, collectd_name] = self.listener_addresses();
-        Self::serialize(&Self { udp_name, graphite_name, collectd_name, ..self.clone() }, to)
-    }
-}
-
-impl<'de> Deserialize<'de> for GatewayConfig {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let mut config = Self::deserialize(from)?;
-        for (addr, name) in [
-            (&mut config.udp, &mut config.udp_name),
-            (&mut config.graphite, &mut config.graphite_name),
-            (&mut config.collectd, &mut config.collectd_name),
-        ] {
-            *addr = name
-                .take_if(|address| address.literal().is_some())
-                .and_then(|address| address.literal());
-        }
-        Ok(config)
-    }
 }
 
 impl Default for GatewayConfig {
@@ -276,9 +234,6 @@ impl Default for GatewayConfig {
             known_series_copies: 0,
             known_series_wait_ms: 50,
             query: Limits::default(),
-            udp_name: None,
-            graphite_name: None,
-            collectd_name: None,
             graphite_files: None,
             trusts_local_proxies: false,
         }
@@ -290,17 +245,6 @@ impl GatewayConfig {
     #[must_use]
     pub fn client_config(&self) -> ClientConfig {
         ClientConfig { budget_bytes: self.budget_bytes as usize, ..ClientConfig::default() }
-    }
-
-    /// The addresses of the listeners `udp`, `graphite` and `collectd`, where they are turned on.
-    #[must_use]
-    pub fn listener_addresses(&self) -> [Option<ListenAddress>; 3] {
-        [
-            (self.udp, &self.udp_name),
-            (self.graphite, &self.graphite_name),
-            (self.collectd, &self.collectd_name),
-        ]
-        .map(|(addr, name)| addr.map(ListenAddress::from).or_else(|| name.clone()))
     }
 
     pub(crate) const fn timeout(&self) -> Duration {

@@ -53,8 +53,8 @@ mod write;
 
 #[doc(hidden)]
 pub use access::is_foreign_page;
-pub use address::ListenAddress;
-pub use config::{GATEWAY_SOURCE, GatewayConfig};
+pub use address::{AddressError, ListenAddress};
+pub use config::GatewayConfig;
 pub use error::{GatewayError, TlsError};
-pub use quorate_influxql::{LIMITS_SOURCE, Limits};
+pub use quorate_influxql::Limits;
 pub use server::Gateway;

@@ -14,7 +14,7 @@ use std::{net::SocketAddr, sync::Arc};
 use futures_util::FutureExt;
 use quorate_client::{
     Batch, Point,
-    line::{self, Options, Precision},
+    write::line::{self, Options, Precision},
 };
 use quorate_protocol::name;
 use tokio::net::{TcpListener, UdpSocket};
@@ -134,7 +134,7 @@ impl ConfiguredListener {
                 Ok::<_, GatewayError>(())
             };
 
-        let [udp, graphite, collectd] = config.listener_addresses();
+        let GatewayConfig { udp, graphite, collectd, .. } = config.clone();
         match (udp, &config.udp_database) {
             (Some(addr), Some(database)) => {
                 let precision = match config.udp_precision.as_str() {

@@ -7,7 +7,7 @@ pub(crate) mod destination;
 use std::net::SocketAddr;
 
 use hyper::{HeaderMap, Method};
-use quorate_client::Access;
+use quorate_client::admin::Access;
 use tokio::time::Instant;
 
 use crate::{

@@ -88,28 +88,15 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Listens on `addr`, and writes incoming points through `client`. With `tls_cert` the gateway
-    /// speaks HTTPS, otherwise HTTP. Must be called within a Tokio runtime.
+    /// Listens on `address`, and writes incoming points through `client`. With `tls_cert` the
+    /// gateway speaks HTTPS, otherwise HTTP. Must be called within a Tokio runtime.
     ///
     /// # Errors
     /// See [`GatewayError`].
     #[boxed]
     pub async fn start(
         client: Client,
-        addr: SocketAddr,
-        config: GatewayConfig,
-    ) -> Result<Self, GatewayError> {
-        Self::start_at(client, &addr.into(), config).await
-    }
-
-    /// Like [`Self::start`], but the address may be a host name.
-    ///
-    /// # Errors
-    /// See [`GatewayError`].
-    #[boxed]
-    pub async fn start_at(
-        client: Client,
-        address: &ListenAddress,
+        address: ListenAddress,
         config: GatewayConfig,
     ) -> Result<Self, GatewayError> {
         let addrs = address.resolve()?;
@@ -197,15 +184,7 @@ impl Gateway {
     ///
     /// # Errors
     /// See [`GatewayError`].
-    pub fn check(addr: SocketAddr, config: &GatewayConfig) -> Result<(), GatewayError> {
-        Self::check_at(&addr.into(), config)
-    }
-
-    /// Like [`Self::check`], but the address may be a host name.
-    ///
-    /// # Errors
-    /// See [`GatewayError`].
-    pub fn check_at(address: &ListenAddress, config: &GatewayConfig) -> Result<(), GatewayError> {
+    pub fn check(address: &ListenAddress, config: &GatewayConfig) -> Result<(), GatewayError> {
         ConfiguredListener::all(config)?;
         load_certificate(&address.resolve()?, config).map(drop)
     }
@@ -240,7 +219,7 @@ impl Gateway {
 
     /// Checks now whether the client's certificate or the HTTPS certificate has been renewed,
     /// without waiting for the next periodic check.
-    pub fn look_at_certificates(&self) {
+    pub fn reload_certificates(&self) {
         self.context.shared.store.client().admin().reload_certificates();
         if let Some(tls) = &self.context.tls {
             tls.check_now();
@@ -438,10 +417,7 @@ impl ServerContext {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use quorate_client::{
-        Role,
-        certs::{Authority, Config, UnixTime},
-    };
+    use quorate_client::certs::{Authority, Config, Role, UnixTime};
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         time::sleep,

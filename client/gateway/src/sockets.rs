@@ -34,6 +34,7 @@ impl ListenAddress {
     ///
     /// # Errors
     /// [`GatewayError::Name`].
+    #[doc(hidden)]
     pub fn resolve(&self) -> Result<Vec<SocketAddr>, GatewayError> {
         let (host, port) = match &self.0 {
             IpOrHostName::Ip(addr) => return Ok(vec![*addr]),

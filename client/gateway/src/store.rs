@@ -14,10 +14,10 @@
 use std::time::Duration;
 
 use quorate_client::{
-    Batch, Client, ClusterMap, Code, Error, Level, Point, Receipt, Sent, Version, WriteError,
-    WriteOptions,
-    error::Explanation,
-    error::{RowId, WriteErrorKind},
+    Batch, Client, Error, Level, Point, WriteOptions,
+    admin::ClusterMap,
+    error::{Code, Explanation, RowId, WriteError, WriteErrorKind},
+    write::{Receipt, Sent, Version},
 };
 use quorate_protocol::cold::ColdSort;
 use tokio::time::{Instant, timeout_at};
@@ -385,7 +385,7 @@ fn timed_out() -> HttpRefusal {
 mod tests {
     use std::sync::Arc;
 
-    use quorate_client::{Database, DatabaseId, Policy};
+    use quorate_client::admin::{Database, DatabaseId, Policy};
     use quorate_protocol::id::PolicyId;
 
     use super::*;

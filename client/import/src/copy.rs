@@ -17,7 +17,11 @@ use std::{
     },
 };
 
-use quorate_client::{WriteError, WriteOptions, backoff::TransferProgress, error::FailedRows};
+use quorate_client::{
+    WriteOptions,
+    error::{FailedRows, WriteError},
+    transport::backoff::TransferProgress,
+};
 use quorate_protocol::{batch::Batch, code::Code, id::Version};
 use xxhash_rust::xxh3::xxh3_64;
 

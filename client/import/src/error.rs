@@ -4,7 +4,7 @@
 
 use std::{fmt, io, path::PathBuf};
 
-use quorate_client::{Code, WriteError};
+use quorate_client::error::{Code, WriteError};
 
 use crate::quoting::quote;
 

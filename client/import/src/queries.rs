@@ -5,7 +5,7 @@
 
 use std::{convert::Infallible, fmt, sync::Arc, time::Duration};
 
-use quorate_client::{Code, admin::Definitions};
+use quorate_client::{admin::Definitions, error::Code};
 use quorate_influxql::{
     Engine, Limits, Schedule,
     admin::{Admin, Command, ContinuousQuery, SubscriptionName},

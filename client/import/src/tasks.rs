@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use quorate_client::{
     Client,
-    backoff::{Backoff, Retries, TransferProgress},
+    transport::backoff::{Backoff, Retries, TransferProgress},
 };
 use quorate_protocol::id::Version;
 use tokio::{sync::Semaphore, task::JoinSet, time::sleep};

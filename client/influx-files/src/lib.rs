@@ -1,7 +1,6 @@
-//! Reads the data directories and backups of InfluxDB 1.x.
+//! This crate serves only Quorate's own crates, and has no stable API.
 //!
-//! **This crate serves Quorate's own crates. Its API is no promise, and may change in any
-//! version.**
+//! Reads the data directories and backups of InfluxDB 1.x.
 //!
 //! A [`Source`] has the metadata, and a list of [`ShardSet`]s for each retention policy. An
 //! [`OpenSet`] gives [`Keys`] in order, and the [`Column`] of a key gives the values that InfluxDB

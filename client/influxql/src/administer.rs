@@ -10,7 +10,7 @@ mod stale_flags;
 mod statistics;
 mod users;
 
-use quorate_client::{Client, Code, admin::Change};
+use quorate_client::{Client, admin::Change, error::Code};
 use quorate_protocol::{boxed, definition::Edit, id::ShardId, shell};
 
 pub use self::{
@@ -35,6 +35,7 @@ impl Engine {
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
     #[boxed]
     pub async fn loss_of(
         &self,

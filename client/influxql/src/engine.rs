@@ -10,7 +10,11 @@ mod policy_measurements;
 use std::{fmt, sync::Arc, time::SystemTime};
 
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
-use quorate_client::{Advice, Client, ClusterMap, Code, Level, admin::Definitions};
+use quorate_client::{
+    Advice, Client, Level,
+    admin::{ClusterMap, Definitions},
+    error::Code,
+};
 use quorate_protocol::{boxed, point::time::unix_ns};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
@@ -30,7 +34,7 @@ use crate::{
     running::{QueryRegistry, RunningQuery},
     show::{self, catalog},
     source::Source,
-    syntax::{MOST_WORK, MinuteRetentions, SyntaxTreeSize, parse_counted, shorten, statements_of},
+    syntax::{MOST_WORK, MinuteRetentions, SyntaxTreeSize, parse_counted, shorten},
     written::WriteCounter,
 };
 
@@ -64,9 +68,11 @@ pub struct Context {
     pub visible: Arc<dyn Fn(&str) -> bool + Send + Sync>,
     /// Whether many short series may share a chunk, which is faster. Only an
     /// [`Encoder`](crate::format::Encoder) can read such chunks. The default is false.
+    #[doc(hidden)]
     pub shares_chunks: bool,
     /// The caller, if it is a user who is no admin. The continuous queries that it creates run with
     /// its rights. By default they run with all rights.
+    #[doc(hidden)]
     pub owner: Option<Owner>,
     /// Whether the caller may read a database that it may see. `SHOW MEASUREMENTS ON *.*` names no
     /// database whose role a server could check, so it leaves out the others. The default allows
@@ -171,6 +177,7 @@ impl Engine {
     }
 
     /// The same engine, whose statements read and write through another source of the same cluster.
+    #[doc(hidden)]
     #[must_use]
     pub fn through(&self, source: Arc<dyn Source>) -> Self {
         Self { source, reads_from_client: false, ..self.clone() }
@@ -186,12 +193,14 @@ impl Engine {
     }
 
     /// Says that the callers need no credentials. The first user then need not be an admin.
+    #[doc(hidden)]
     #[must_use]
     pub fn open(self, is_open: bool) -> Self {
         Self { is_open, ..self }
     }
 
     /// Adds the counters of a server to `SHOW STATS`.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_statistics(
         self,
@@ -201,6 +210,7 @@ impl Engine {
     }
 
     /// The queries that are running or waiting, oldest first.
+    #[doc(hidden)]
     #[must_use]
     pub fn running_queries(&self) -> Vec<RunningQuery> {
         self.running.list()
@@ -209,6 +219,7 @@ impl Engine {
     /// Limits `DELETE` and `DROP SERIES` to [`Context::policy`] if that is set, and then refuses
     /// `DROP MEASUREMENT`. By default these statements apply to all policies, as in InfluxDB, and
     /// are refused if the context names one policy while another would lose values.
+    #[doc(hidden)]
     #[must_use]
     pub fn deleting_in_policy(self) -> Self {
         Self { deletes_in_policy: true, ..self }
@@ -225,12 +236,13 @@ impl Engine {
 
     /// Returns the governor, which enforces the limits. Other reads that run through it share the
     /// limits with the statements.
+    #[doc(hidden)]
     #[must_use]
     pub const fn governor(&self) -> &Governor {
         &self.governor
     }
 
-    /// Reads a query and the JSON of its parameters, as [`parse`](crate::parse) and
+    /// Reads a query and the JSON of its parameters, as [`crate::parse_commands`] and
     /// [`Bound::read`](crate::Bound::read) do, within the [`Limits`] on memory. The statements
     /// count against them until the returned [`Held`] is dropped. A long query is read on a
     /// blocking thread, and its long chains of `OR` come back as regular expressions.
@@ -241,30 +253,10 @@ impl Engine {
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
     #[boxed]
-    pub async fn parse(
-        &self,
-        text: &str,
-        parameters: &str,
-    ) -> Result<(Vec<Statement>, Held), Error> {
-        let (commands, held) = self.parse_commands(text, parameters).await?;
-        Ok((statements_of(commands), held))
-    }
-
-    /// Like [`Self::parse`], and also reads the statements about the cluster.
-    ///
-    /// # Errors
-    /// As [`Self::parse`].
-    ///
-    /// # Cancel safety
-    /// Cancel safe. The call changes nothing.
-    #[boxed]
-    pub async fn parse_commands(
-        &self,
-        text: &str,
-        parameters: &str,
-    ) -> Result<(Vec<Command>, Held), Error> {
-        match self.parse_short_commands(text, parameters) {
+    pub async fn parse(&self, text: &str, parameters: &str) -> Result<(Vec<Command>, Held), Error> {
+        match self.parse_short(text, parameters) {
             Ok(Some(parsed)) => return Ok(parsed),
             Ok(None) | Err(Error::Limit { .. }) => {}
             Err(error) => return Err(error),
@@ -319,20 +311,8 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::parse`].
+    #[doc(hidden)]
     pub fn parse_short(
-        &self,
-        text: &str,
-        parameters: &str,
-    ) -> Result<Option<(Vec<Statement>, Held)>, Error> {
-        let parsed = self.parse_short_commands(text, parameters)?;
-        Ok(parsed.map(|(commands, held)| (statements_of(commands), held)))
-    }
-
-    /// Like [`Self::parse_short`], and also reads the statements about the cluster.
-    ///
-    /// # Errors
-    /// As [`Self::parse`].
-    pub fn parse_short_commands(
         &self,
         text: &str,
         parameters: &str,
@@ -437,6 +417,7 @@ impl Engine {
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
     #[boxed]
     pub async fn loss(
         &self,

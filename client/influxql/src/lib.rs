@@ -109,36 +109,41 @@ pub use {
 pub use self::plan::field_condition::field_condition;
 #[cfg(feature = "blocking")]
 pub use self::query::blocking;
+#[doc(hidden)]
 pub use self::{
     administer::Statistic,
-    column::Column,
-    engine::{Context, Engine},
-    error::{Error, Limit},
-    limits::{Budget, Governor, Held, LIMITS_SOURCE, Limits, Scheduler, Turns},
+    limits::{Governor, Scheduler},
     loss::Loss,
     owner::Owner,
-    query::{InfluxQl, Query, RowStream},
-    result::{Chunk, Chunks, LaterSeries, Series},
-    rights::{Need, Role},
     running::RunningQuery,
-    schedule::{Run, Schedule},
-    series_filter::SeriesFilter,
-    syntax::{
-        Bound, Name, Parameter, ParseError, Pattern,
-        admin::{self, Command},
-        ast::{self, Statement},
-        keywords, parse, parse_commands, parse_measured,
-    },
-    written::Written,
+    syntax::{Name, keywords},
 };
 #[doc(hidden)]
 pub use self::{
     administer::{check_new_policy_for_queries, check_retention_for_queries},
     manage::two_copies_warning,
-    memory::Memory,
     messages::Messages,
     syntax::{parse_with_minutes, retentions_in_minutes},
     written::WriteCounter,
+};
+pub use self::{
+    column::Column,
+    engine::{Context, Engine},
+    error::{Error, Limit},
+    limits::{Budget, Held, Limits},
+    memory::Memory,
+    query::{InfluxQl, Query, RowStream},
+    result::{Chunk, Chunks, LaterSeries, Series},
+    rights::{Need, Role},
+    schedule::{Run, Schedule},
+    series_filter::SeriesFilter,
+    syntax::{
+        Bound, Parameter, ParseError, Pattern,
+        admin::{self, Command},
+        ast::{self, Statement},
+        parse, parse_commands,
+    },
+    written::Written,
 };
 
 #[cfg(test)]

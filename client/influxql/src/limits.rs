@@ -16,13 +16,9 @@ mod scheduler;
 pub use self::{
     budget::{Budget, Held},
     governor::Governor,
-    scheduler::{Scheduler, Turns},
+    scheduler::Scheduler,
 };
 use crate::error::{Error, Limit};
-
-/// Unused. It stays for programs that were written against a release.
-#[doc(hidden)]
-pub const LIMITS_SOURCE: &str = include_str!("limits.rs");
 
 /// What queries may use. The limits hold for InfluxQL and for remote read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]

@@ -8,7 +8,11 @@ mod two_copies;
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Change, Client, ClusterMap, Code, PolicyOptions, PolicySpec, admin::Policy};
+use quorate_client::{
+    Client,
+    admin::{Change, ClusterMap, Policy, PolicyOptions, PolicySpec},
+    error::Code,
+};
 use quorate_protocol::definition::Edit;
 
 pub(crate) use self::shortening::ShortRetentions;

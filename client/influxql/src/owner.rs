@@ -8,7 +8,7 @@
 //! Invariants: no statement can name an owner. A user that is dropped and created again owns none
 //! of the earlier queries.
 
-use quorate_client::{ClusterMap, Token, admin::Definitions};
+use quorate_client::admin::{ClusterMap, Definitions, Token};
 
 use crate::{
     error::Error,

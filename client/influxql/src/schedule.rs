@@ -488,7 +488,7 @@ impl Schedule {
 
     /// Returns how long after the start of a window its first result is written.
     #[must_use]
-    pub fn first_result_after(&self) -> Duration {
+    pub(crate) fn first_result_after(&self) -> Duration {
         let every = if self.has_every { self.resample_every } else { i64::MAX };
         Duration::from_nanos(every.min(self.max_window_length()).unsigned_abs())
     }
@@ -526,7 +526,7 @@ impl Schedule {
 
     /// Returns the runs that are due by `until` and write into `windows`, oldest first. The caller
     /// must discard any results that these runs produce outside `windows`.
-    pub fn runs_into(&self, windows: Range<i64>, until: i64) -> impl Iterator<Item = Run> {
+    pub(crate) fn runs_into(&self, windows: Range<i64>, until: i64) -> impl Iterator<Item = Run> {
         let mut due = self.last_due(windows.start.saturating_sub(self.forecast_horizon));
         let mut from = windows.start;
         let end = windows.end.min(self.times(self.last_due(until)).end);

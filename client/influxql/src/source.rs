@@ -117,7 +117,7 @@ pub trait Source: Send + Sync + 'static {
 /// them would let a read bypass it.
 macro_rules! forward {
     ($inner:expr => $($method:ident),+) => { $(forward!(@$method $inner);)+ };
-    (@map $inner:expr) => { forward!($inner, map() -> Arc<quorate_client::ClusterMap>); };
+    (@map $inner:expr) => { forward!($inner, map() -> Arc<quorate_client::admin::ClusterMap>); };
     (@confirm $inner:expr) => { forward!($inner, confirm(level: quorate_client::Level) -> source::CompletionFuture<'_>); };
     (@rows $inner:expr) => { forward!($inner, rows(query: quorate_client::Query) -> Items<(Bytes, Rows)>); };
     (@windows $inner:expr) => { forward!($inner, windows(query: quorate_client::Query, grid: Grid) -> Items<SeriesWindows>); };

@@ -33,14 +33,14 @@ mod token;
 pub use self::{
     bound::{Bound, Parameter},
     minutes::retentions_in_minutes,
-    parser::{ParseError, parse, parse_commands, parse_measured, parse_with_minutes},
+    parser::{ParseError, parse, parse_commands, parse_with_minutes},
     pattern::Pattern,
     print::Name,
     token::keywords,
 };
 pub(crate) use self::{
     meter::MOST_WORK,
-    parser::{MinuteRetentions, parse_counted, statements_of},
+    parser::{MinuteRetentions, parse_counted},
     shorten::shorten,
     size::SyntaxTreeSize,
 };

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_client::WriteError;
+use quorate_client::error::WriteError;
 
 /// Why a load cannot start or continue.
 #[derive(Debug, thiserror::Error)]

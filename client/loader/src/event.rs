@@ -5,7 +5,11 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use quorate_client::{Advice, WriteError, WriteHistory, error::Explanation};
+use quorate_client::{
+    Advice,
+    error::{Explanation, WriteError},
+    write::WriteHistory,
+};
 
 /// Something that happened during a load; see
 /// [`LoadOptions::on_event`](crate::LoadOptions::on_event).

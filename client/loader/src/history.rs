@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use quorate_client::{Client, Database};
+use quorate_client::{Client, admin::Database};
 use quorate_protocol::{
     batch::Batch,
     growth::{History, MOST_SERIES, WEEK},

@@ -66,6 +66,8 @@ pub use quorate_influxql::mixed_types::MixedTypes;
 #[doc(no_inline)]
 pub use quorate_protocol::{line::Precision, text::Encoding};
 
+#[doc(hidden)]
+pub use crate::parse::csv::query_output;
 pub use crate::{
     blocks::BlockLoader,
     dry_run::dry_run,
@@ -74,6 +76,6 @@ pub use crate::{
     input::{Format, Source},
     loader::{Interrupter, LoadError, Loader},
     options::LoadOptions,
-    parse::csv::{CsvOptions, RepeatedHour, query_output},
+    parse::csv::{CsvOptions, RepeatedHour},
     report::{Report, SavedState, Tally},
 };

@@ -6,7 +6,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use quorate_client::{Client, Database};
+use quorate_client::{Client, admin::Database};
 use quorate_protocol::boxed;
 use tokio::sync::Notify;
 

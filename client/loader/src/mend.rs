@@ -266,10 +266,6 @@ impl<'a> Mend<'a> {
         !self.is_resumed
     }
 
-    pub fn client(&self) -> &'a Client {
-        self.client
-    }
-
     pub fn job(&self) -> &Job {
         &self.state.job
     }

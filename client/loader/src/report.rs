@@ -3,7 +3,10 @@
 //! Invariants: every point counts once, as written, rejected, dropped or failed. State files store
 //! the [`Tally`] by its field names, so the stored names never change.
 
-use quorate_client::{Receipt, WriteError, error::Certainty, receipt::Dropped};
+use quorate_client::{
+    error::{Certainty, WriteError},
+    write::{Dropped, Receipt},
+};
 use quorate_protocol::{
     code::{Class, Code},
     line::Precision,
@@ -12,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     parse::precision::{self, join},
-    read::{MAX_REMEMBERED_ROWS, ParsedBatch},
+    read::ParsedBatch,
 };
 
 /// What a load has done. With a state file, it includes the earlier runs.
@@ -113,13 +116,6 @@ impl Tally {
     #[must_use]
     pub const fn is_complete(&self) -> bool {
         self.rejected == 0 && self.dropped == 0 && self.failed == 0
-    }
-
-    /// Whether [`Self::repeated`] is only a lower bound, because the load was too long to compare
-    /// all rows. A table with many fields reaches that limit earlier, which a warning reports.
-    #[must_use]
-    pub const fn repeats_are_sampled(&self) -> bool {
-        self.points > MAX_REMEMBERED_ROWS
     }
 
     /// Counts what parsing has found in a batch, apart from its points.

@@ -11,7 +11,7 @@ mod retry;
 
 use std::{collections::BTreeMap, future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
-use quorate_client::{Client, WriteError, WriteOptions, transport::rate_limit::RateLimiter};
+use quorate_client::{Client, WriteOptions, error::WriteError, transport::rate_limit::RateLimiter};
 use quorate_protocol::line::Options;
 use tokio::{
     task::{JoinError, JoinSet},

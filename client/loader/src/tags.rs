@@ -11,7 +11,7 @@ use std::{
     sync::{Arc, OnceLock, mpsc},
 };
 
-use quorate_client::{Client, Database, Error, Level, Query};
+use quorate_client::{Client, Error, Level, Query, admin::Database};
 use quorate_protocol::{
     code::Code,
     point::key::{SeriesName, escape_tag},

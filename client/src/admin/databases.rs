@@ -149,7 +149,7 @@ impl Admin<'_> {
     /// that its default policy has them. The call needs the role `admin` only if the database is
     /// missing. It fails while the cluster is down; an application that must start during an outage
     /// uses [`Client::creating_writer`](crate::Client::creating_writer) or
-    /// [`Spool::create_database`](crate::Spool::create_database) instead.
+    /// [`Spool::create_database`](crate::spool::Spool::create_database) instead.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -204,7 +204,8 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::DatabaseNotFound`], [`Code::PolicyNotFound`], [`Code::Invalid`],
-    /// [`Code::Unauthorised`]; as [`Self::change_metadata`].
+    /// [`Code::Unauthorised`].
+    /// Also [the errors of all changes](Admin#errors).
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.
@@ -252,7 +253,8 @@ impl Admin<'_> {
     /// Drops a database with everything in it.
     ///
     /// # Errors
-    /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; as [`Self::change_metadata`].
+    /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`].
+    /// Also [the errors of all changes](Admin#errors).
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.

@@ -80,6 +80,7 @@ impl Definitions {
     }
 }
 
+#[doc(hidden)]
 impl Admin<'_> {
     /// Changes a user, a continuous query, a subscription, or the record of a certificate.
     ///

@@ -206,6 +206,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// If the call is cancelled, the deletion may still take effect. Reads may then show its values
     /// for a moment longer.
+    #[doc(hidden)]
     #[boxed]
     pub async fn drop_measurements(
         self,
@@ -226,6 +227,7 @@ impl Admin<'_> {
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
     #[boxed]
     pub async fn deletions(self, database: &str) -> Result<Vec<Deletion>, Error> {
         let database = lookup::database(&*self.fresh_map().await?, database)?.id;

@@ -10,6 +10,7 @@ use quorate_protocol::{boxed, code::Code, map::NotWhole, message::MetaExport, re
 use super::Admin;
 use crate::{core::cluster::current::current_map, error::Error};
 
+#[doc(hidden)]
 impl Admin<'_> {
     /// Returns the metadata for a backup: the databases with their policies, groups and fields, and
     /// the deletions, grants, token hashes, users, continuous queries and subscriptions.

@@ -15,6 +15,7 @@ use quorate_protocol::{
 use super::Admin;
 use crate::error::Error;
 
+#[doc(hidden)]
 impl Admin<'_> {
     /// Checks that the cluster accepts shard files in this format, such as that of an
     /// [image](super::ImageDownload::format). It asks `node`, or else any member.

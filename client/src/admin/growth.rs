@@ -22,10 +22,10 @@ use super::{Admin, definitions::Definitions};
 /// ranges.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
+#[doc(hidden)]
 impl Admin<'_> {
     /// Returns the policies that have ever let their shard groups grow to longer time ranges, each
     /// with whether it still does. The result is empty if no node answers in time.
-    #[doc(hidden)]
     #[boxed]
     pub async fn growth(self) -> BTreeMap<PolicyId, bool> {
         let mut known = Definitions::default();
@@ -45,7 +45,6 @@ impl Admin<'_> {
     /// Creates the shard groups for a bulk load in advance, in a policy that
     /// [lets its groups grow](Self::growth) to longer time ranges. `history` counts the load's
     /// values per week, which decides the lengths of the groups.
-    #[doc(hidden)]
     #[boxed]
     pub async fn create_groups_for(self, policy: PolicyId, history: &History, now: i64) {
         let map = self.core.topology.map();

@@ -33,6 +33,7 @@ const MAX_ENTRY: usize = 1 << 30;
 /// Extra time for a node that transfers hints, beyond the deadline that it was given.
 const ANSWER_GRACE: Duration = Duration::from_secs(5);
 
+#[doc(hidden)]
 impl Admin<'_> {
     /// Lists the hints that one node keeps for another.
     ///

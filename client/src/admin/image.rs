@@ -101,6 +101,7 @@ impl ImageUpload {
     }
 }
 
+#[doc(hidden)]
 impl Admin<'_> {
     /// Begins to download one node's file of a shard. The node first reads and verifies the whole
     /// file. Returns `None` if the node has not yet rewritten the shard into its final, compact

@@ -41,6 +41,7 @@ pub struct Usage {
     pub peers: Vec<PeerUsage>,
 }
 
+#[doc(hidden)]
 impl<'a> Admin<'a> {
     /// The memory, tasks and connections that this client and its clones use now. This is cheap
     /// enough to call every second.
@@ -68,7 +69,6 @@ impl<'a> Admin<'a> {
     /// Waits until this client finds that the node has stalled, which means that its disk or link
     /// delays its answers. Then returns an error that says so. If other nodes can answer instead,
     /// race this future against a call to the node, to abandon that call early.
-    #[doc(hidden)]
     #[boxed]
     pub async fn stalled(self, node: NodeId) -> Error {
         self.core.stalled(node, || HealthRank::Well).await;
@@ -77,7 +77,6 @@ impl<'a> Admin<'a> {
     }
 
     /// Puts the owners of a shard into the order in which this client's reads ask them.
-    #[doc(hidden)]
     pub fn sort_for_reading(self, owners: &mut [NodeId]) {
         let order = crate::core::ReadOrder::new(self.core, &self.core.topology.map());
         order.sort(owners, |node| self.core.rank(node));
@@ -85,7 +84,6 @@ impl<'a> Admin<'a> {
 
     /// The nodes that this client asks last, because their disks or links are much slower than
     /// those of the others.
-    #[doc(hidden)]
     #[must_use]
     pub fn slow_nodes(self) -> Vec<NodeId> {
         self.core.slow_nodes()

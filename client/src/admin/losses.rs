@@ -33,11 +33,11 @@ impl Request for FlaggedLossReport {
     type Reply = LossReported;
 }
 
+#[doc(hidden)]
 impl Admin<'_> {
     /// Tells every node that a gateway has lost data, so that the nodes raise a notice for
     /// operators. The caller repeats this call, so failures are ignored. With `is_refusal`, the
     /// notice is about a refused write whose sender got an error response.
-    #[doc(hidden)]
     #[boxed]
     pub async fn report_loss(self, report: &ReportLoss, is_refusal: bool, timeout: Duration) {
         let report = &FlaggedLossReport { report: report.clone(), is_refusal };

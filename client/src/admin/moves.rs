@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::Admin;
 use crate::error::Error;
 
+#[doc(hidden)]
 impl Admin<'_> {
     /// Asks the cluster to move shards, and returns the plan of all moves. The call does not wait
     /// for the moves: [`Self::moves`] shows their progress.

@@ -50,6 +50,7 @@ pub struct Direction {
     pub reason: Option<String>,
 }
 
+#[doc(hidden)]
 impl Admin<'_> {
     /// Tests the connections to `nodes`, and returns the attempts that fail. Each node is dialled
     /// by this client, by the listed nodes, and by the gateways of those nodes. Each attempt gets
@@ -145,7 +146,6 @@ impl Admin<'_> {
 
     /// The handle of this client's connection to a node. A node that runs a gateway in its own
     /// process calls this on the gateway's client.
-    #[doc(hidden)]
     #[must_use]
     pub fn peer(self, node: NodeId) -> Option<PeerHandle> {
         self.core.pool.peer(node)

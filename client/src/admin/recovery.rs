@@ -23,6 +23,7 @@ const ANSWER_GRACE: Duration = Duration::from_secs(2);
 /// The largest answer, in bytes.
 const MAX_ANSWER: usize = 1 << 20;
 
+#[doc(hidden)]
 impl Admin<'_> {
     /// Asks a node how new the metadata of each member is, and whether a member may continue
     /// without a majority. The members have `timeout` to answer.

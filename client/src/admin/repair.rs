@@ -61,12 +61,6 @@ impl RepairRange {
         Self { to, ..self }
     }
 
-    /// Leaves out values with a later version.
-    #[must_use]
-    pub fn up_to(self, version: Version) -> Self {
-        Self { up_to: version, ..self }
-    }
-
     /// Sets whether to repair now, later, or only to compare.
     #[must_use]
     pub fn mode(self, mode: RepairMode) -> Self {

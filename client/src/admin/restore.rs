@@ -48,7 +48,7 @@ const DATABASES_AT_ONCE: usize = 16;
 /// ids in one restored deletion, so that it fits into a command. An id takes at most five bytes.
 const RETIRED_AT_ONCE: usize = COMMAND_BYTES / 5;
 
-/// A database that is being restored; see [`Admin::begin_restore`].
+/// A database that is being restored; see [`Admin::begin_restores`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restore {
     /// The id of the new database.
@@ -72,43 +72,22 @@ pub struct RestoredShard {
     pub is_loaded: bool,
 }
 
+#[doc(hidden)]
 impl Admin<'_> {
-    /// Begins or continues to restore `source`, a database of `metadata`, under the name `name`.
-    /// `origin` identifies the data, such as a snapshot: only a call with the same origin continues
-    /// an unfinished restore. When a restore continues, each shard that is not loaded yet gets
-    /// another owner if its node is down, full or being drained.
+    /// Begins or continues to restore databases of `metadata`. Each entry of `sources` has the
+    /// source database, its new name and its origin. The origin identifies the data, such as a
+    /// snapshot: only a call with the same origin continues an unfinished restore. When a restore
+    /// continues, each shard that is not loaded yet gets another owner if its node is down, full or
+    /// being drained.
     ///
     /// Send the rows of each shard to its owner with [`Self::upload_image`] or
-    /// [`Self::ingest_rows`], and call [`Self::mark_loaded`]. The database appears under its name
+    /// [`Self::ingest_rows`], and call [`Self::mark_loaded`]. A database appears under its name
     /// with [`Self::finish_restores`]. Until then it has a
     /// [working name](quorate_protocol::restore::Unfinished), under which it can be dropped.
     ///
     /// # Errors
     /// [`Code::AlreadyExists`] if a database or another restore has the name. Otherwise as
     /// [`Self::change_metadata`].
-    ///
-    /// # Cancel safety
-    /// If the call is cancelled, it may have taken effect in whole or in part. Call it again to do
-    /// the rest.
-    #[boxed]
-    pub async fn begin_restore(
-        self,
-        metadata: &Metadata,
-        source: &Database,
-        name: &str,
-        origin: u64,
-    ) -> Result<Restore, Error> {
-        let mut restores = self.begin_restores(metadata, &[(source, name, origin)]).await?;
-        restores.pop().ok_or_else(changed)
-    }
-
-    /// Begins or continues to restore several databases, as [`Self::begin_restore`] does for one.
-    /// Each entry of `sources` has the source database, its new name and its origin. The free space
-    /// of the nodes is requested only once for all databases, because it comes with the plan of all
-    /// shard moves, which is expensive to compute.
-    ///
-    /// # Errors
-    /// As [`Self::begin_restore`].
     ///
     /// # Cancel safety
     /// If the call is cancelled, it may have taken effect in whole or in part. Call it again to do
@@ -488,7 +467,6 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// As [`Self::change_metadata`].
-    #[doc(hidden)]
     #[boxed]
     pub async fn stay_new(self) -> Result<bool, Error> {
         match self.change_metadata(Change::StayNew).await {

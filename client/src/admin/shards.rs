@@ -44,28 +44,10 @@ impl Default for DigestRange {
 }
 
 impl DigestRange {
-    /// Sets the first time, in ns.
-    #[must_use]
-    pub fn from(self, from: i64) -> Self {
-        Self { from, ..self }
-    }
-
-    /// Sets the end, in ns, which is not included.
-    #[must_use]
-    pub fn to(self, to: i64) -> Self {
-        Self { to, ..self }
-    }
-
     /// Sets the length of the buckets, in ns.
     #[must_use]
     pub fn bucket(self, bucket: u64) -> Self {
         Self { bucket, ..self }
-    }
-
-    /// Leaves out values with a later version.
-    #[must_use]
-    pub fn up_to(self, version: Version) -> Self {
-        Self { up_to: version, ..self }
     }
 
     const fn request(self, shard: ShardId, meta_index: MetaIndex) -> Digest {
@@ -85,6 +67,7 @@ pub struct BucketDigest {
     pub digest: u128,
 }
 
+#[doc(hidden)]
 impl Admin<'_> {
     /// Finds a shard in `map` by its id, and returns it with its database, policy and group. Unlike
     /// [`ClusterMap::shard`], this uses an index, so it takes no longer in a larger map. It suits

@@ -64,6 +64,7 @@ impl Admin<'_> {
 
     /// The minor version of the protocol that a node speaks. `None` while the client has no
     /// connection to the node.
+    #[doc(hidden)]
     #[must_use]
     pub fn minor_version(self, node: NodeId) -> Option<u16> {
         self.core
@@ -81,6 +82,7 @@ impl Admin<'_> {
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
     #[boxed]
     pub async fn node_status(self, node: NodeId, timeout: Duration) -> Result<NodeStatus, Error> {
         self.request(node, &Status {}, timeout).await

@@ -52,6 +52,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// If the call is cancelled, the node may have done all, some or none of the work. It is safe
     /// to ask again.
+    #[doc(hidden)]
     #[boxed]
     pub async fn cluster_time(self) -> Result<ClusterTime, Error> {
         self.confirm_up_to(0).await
@@ -105,6 +106,7 @@ impl Admin<'_> {
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.
+    #[doc(hidden)]
     #[boxed]
     pub async fn accept_versions(self, node: NodeId) -> Result<Option<Version>, Error> {
         let timeout = self.core.config.meta_timeout;

@@ -114,8 +114,8 @@ impl Admin<'_> {
     /// # Errors
     /// [`Code::AlreadyExists`] if a token has this name. If an earlier call got no answer, that
     /// call may have created the token; its secret is lost, so revoke it. Also
-    /// [`Code::DatabaseNotFound`], [`Code::Invalid`] and [`Code::Unauthorised`]; and the errors of
-    /// [`Self::change_metadata`].
+    /// [`Code::DatabaseNotFound`], [`Code::Invalid`] and [`Code::Unauthorised`].
+    /// Also [the errors of all changes](Admin#errors).
     ///
     /// # Cancel safety
     /// If the call is cancelled, the token may still be created. Its secret is then lost, so revoke
@@ -140,8 +140,8 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Invalid`] if there is no token of this name, or if `rights.admin` is set: only a new
-    /// token can be an admin. [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; as
-    /// [`Self::change_metadata`].
+    /// token can be an admin. [`Code::DatabaseNotFound`], [`Code::Unauthorised`].
+    /// Also [the errors of all changes](Admin#errors).
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.
@@ -160,8 +160,8 @@ impl Admin<'_> {
     /// [`Self::open_gateways`] is called.
     ///
     /// # Errors
-    /// [`Code::Invalid`] if there is no token of this name; [`Code::Unauthorised`]; as
-    /// [`Self::change_metadata`].
+    /// [`Code::Invalid`] if there is no token of this name; [`Code::Unauthorised`].
+    /// Also [the errors of all changes](Admin#errors).
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.
@@ -176,8 +176,8 @@ impl Admin<'_> {
     /// no error if the gateways are open already.
     ///
     /// # Errors
-    /// [`Code::Invalid`] while the cluster has a token; [`Code::Unauthorised`]; as
-    /// [`Self::change_metadata`].
+    /// [`Code::Invalid`] while the cluster has a token; [`Code::Unauthorised`].
+    /// Also [the errors of all changes](Admin#errors).
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.
@@ -231,6 +231,7 @@ impl Admin<'_> {
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
     #[boxed]
     pub async fn tokens_if_changed(
         self,

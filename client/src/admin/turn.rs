@@ -21,28 +21,19 @@ use quorate_protocol::{
 use super::{Admin, MAX_ANSWER};
 use crate::config::deadline_in;
 
+#[doc(hidden)]
 impl Admin<'_> {
     /// Renews, on every node, the lease that lets the gateway `runner` run continuous queries and
     /// subscriptions. A gateway without the lease learns from the answers whether the current
     /// holder's lease has ended. The stream yields the answers as they arrive.
-    #[doc(hidden)]
+    ///
+    /// Each node also stores its own entry of `handovers`. A `Handover` says how far writes were
+    /// forwarded to subscribers, so that the next gateway can resume from there.
     pub fn keep_turn(
         self,
         runner: u128,
         progress: &[Progress],
-        timeout: Duration,
-    ) -> impl Stream<Item = (NodeId, TurnKept)> + Unpin + use<> {
-        self.keep_turn_with(runner, (progress, &BTreeMap::new()), timeout)
-    }
-
-    /// Renews the gateway's lease on every node and yields the answers, as [`Self::keep_turn`]
-    /// does. Each node also stores its own entry of `handovers`. A `Handover` says how far writes
-    /// were forwarded to subscribers, so that the next gateway can resume from there.
-    #[doc(hidden)]
-    pub fn keep_turn_with(
-        self,
-        runner: u128,
-        (progress, handovers): (&[Progress], &BTreeMap<NodeId, Handover>),
+        handovers: &BTreeMap<NodeId, Handover>,
         timeout: Duration,
     ) -> impl Stream<Item = (NodeId, TurnKept)> + Unpin + use<> {
         let request = |node| {
@@ -58,7 +49,6 @@ impl Admin<'_> {
     /// Reads each node's `Handover`, which says how far the previous gateway had forwarded writes
     /// to subscribers. A `Handover` may be empty. It comes with a `Sequence`, the position that the
     /// node's journal had reached when the node received the `Handover`.
-    #[doc(hidden)]
     pub fn handovers(
         self,
         timeout: Duration,
@@ -70,7 +60,6 @@ impl Admin<'_> {
     }
 
     /// The stored progress and the state of the continuous queries, as each node has them.
-    #[doc(hidden)]
     pub fn checkpoints(
         self,
         timeout: Duration,
@@ -83,7 +72,6 @@ impl Admin<'_> {
 
     /// Lists, for each node, the times of the rows that it has received since its position in
     /// `cursors`.
-    #[doc(hidden)]
     pub fn arrived_times(
         self,
         cursors: &[Cursor],

@@ -123,6 +123,7 @@ impl Admin<'_> {
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
     pub async fn database_usage_with(
         self,
         database: &str,

@@ -122,7 +122,7 @@ impl Drop for Writer {
 /// still reports a failure. Needs the feature `blocking`.
 #[derive(Debug)]
 pub struct Pending {
-    pending: crate::Pending,
+    pending: crate::writer::Pending,
     client: Client,
 }
 

@@ -198,6 +198,7 @@ impl ClientBuilder {
     }
 
     /// Sets the clock, randomness and sockets. Default: the system's.
+    #[doc(hidden)]
     pub fn env(mut self, env: Env) -> Self {
         self.env = Some(env);
         self

@@ -243,6 +243,7 @@ impl Client {
     }
 
     /// The time that [`Self::with_read_timeout`] has given each read, if any.
+    #[doc(hidden)]
     #[must_use]
     pub const fn read_timeout(&self) -> Option<Duration> {
         match &self.read_time {
@@ -276,6 +277,7 @@ impl Client {
     /// A long series then always comes in pieces, and rows have no versions. A read takes more than
     /// `bytes` only if a single row or window is larger than its share, or if a node speaks a
     /// protocol before 1.4 and so sends pieces of 1 MiB.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_read_bytes(&self, bytes: usize) -> Self {
         Self { read_bytes: Some(bytes), ..self.clone() }
@@ -285,6 +287,7 @@ impl Client {
     /// which may be of many measurements. The keys must ascend, and count towards the size of a
     /// query. An empty list stands for all series. If keys are given, the rows come without their
     /// versions.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_series(&self, series: Vec<bytes::Bytes>) -> Self {
         let keys = read::KeyRestriction { series, names_after: self.keys.names_after.clone() };
@@ -292,6 +295,7 @@ impl Client {
     }
 
     /// Returns a clone whose `list` calls return only the names that sort after `after`.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_names_after(&self, after: bytes::Bytes) -> Self {
         let keys =
@@ -303,6 +307,7 @@ impl Client {
     /// it needs, to the size above which it gets no faster. The minimum is 48 KiB for each replica
     /// that is read. With more than 128 replicas it is about 4 MiB plus 256 bytes for each, and the
     /// read visits its shards a few at a time.
+    #[doc(hidden)]
     #[must_use]
     pub fn read_bytes(&self, query: &Query) -> RangeInclusive<usize> {
         read::useful_bytes(&self.core, query)

@@ -208,6 +208,7 @@ impl Client {
     ///
     /// # Cancel safety
     /// Cancel safe. Cancelling the call only ends the wait.
+    #[doc(hidden)]
     #[boxed]
     pub async fn settle(&self, timeout: Duration) -> bool {
         let all = u32::try_from(self.core.config.budget_bytes).unwrap_or(u32::MAX);
@@ -256,6 +257,7 @@ impl Client {
     /// [`WriteOptions::version`]. This is useful for a program that writes computed results. If it
     /// takes the version before it reads its inputs, it cannot overwrite a result that was computed
     /// later, however long it is paused.
+    #[doc(hidden)]
     #[must_use]
     pub fn new_version(&self) -> quorate_protocol::id::Version {
         self.core.versions.begin().send()

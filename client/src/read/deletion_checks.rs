@@ -31,6 +31,7 @@ impl DeleteQuery {
     /// Whether a time in ns lies in January 1970, or in the month before it. A year, an unquoted
     /// date, and a recent time in seconds, milliseconds or microseconds all end up there if they
     /// are read as nanoseconds.
+    #[doc(hidden)]
     #[must_use]
     pub const fn is_near_epoch(time: i64) -> bool {
         -31 * DAY <= time && time <= 31 * DAY
@@ -62,6 +63,7 @@ impl DeleteQuery {
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
     #[boxed]
     pub async fn selects_values(&self, client: &Client) -> Result<bool, Error> {
         for query in self.first_of_each_policy(client).await? {

@@ -119,6 +119,7 @@ impl Query {
     }
 
     /// The part of the query that each shard evaluates, with `output` as the form of the answer.
+    #[doc(hidden)]
     #[must_use]
     pub fn selection(&self, output: Output) -> Selection {
         let tags = self.tags.iter().cloned().map(Condition::from);
@@ -135,6 +136,7 @@ impl Query {
     }
 
     /// The form in which each shard answers [`Client::query`](crate::Client::query).
+    #[doc(hidden)]
     #[must_use]
     pub fn output(&self) -> Output {
         match self.pick.clone() {

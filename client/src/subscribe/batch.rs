@@ -43,24 +43,28 @@ impl StoredBatch {
     }
 
     /// The header, with the counts of rows and measurements, and the first and last time in ns.
+    #[doc(hidden)]
     #[must_use]
     pub const fn header(&self) -> &BatchHeader {
         self.encoded.header()
     }
 
     /// The owner that sent the batch.
+    #[doc(hidden)]
     #[must_use]
     pub const fn node(&self) -> NodeId {
         self.node
     }
 
     /// The position of the batch in that owner's journal.
+    #[doc(hidden)]
     #[must_use]
     pub const fn sequence(&self) -> Sequence {
         self.sequence
     }
 
     /// The encoded batch, which is identical on every owner (SPEC.md section 10).
+    #[doc(hidden)]
     #[must_use]
     pub const fn bytes(&self) -> &Bytes {
         self.encoded.bytes()

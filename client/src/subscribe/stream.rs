@@ -28,7 +28,7 @@ use tokio::{
 use super::{
     SharedSubscriptionState, StoredBatch, catch_up::positions, forwarding, shards::RequestedShards,
 };
-use crate::connection::{Connection, RequestError};
+use quorate_transport::connection::{Connection, RequestError};
 
 /// Follows a node until the subscription ends.
 pub(super) async fn run(

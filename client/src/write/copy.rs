@@ -38,13 +38,13 @@ pub(crate) use self::{
 use crate::{
     core::ClientCore,
     history::Step,
-    pool::Pass,
     receipt::copy_progress::CopyTracker,
     write::{
         hint_gate::HintInFlight,
         part::{OutgoingPart, WriteRequirements, hopeless},
     },
 };
+use quorate_transport::pool::Pass;
 
 mod event;
 mod message;

@@ -53,7 +53,6 @@ use crate::{
     },
     error::{Certainty, Explanation},
     history::{HistoryRecorder, Step},
-    pool::Pass,
     receipt::{CopyState, OwnerCopy, PartReceipt, copy_progress::ProgressPublisher},
     write::{
         budget::BudgetReservation,
@@ -64,6 +63,7 @@ use crate::{
         refused::{RefusedPart, RefusedRowsCollector},
     },
 };
+use quorate_transport::pool::Pass;
 
 /// The encoded rows of one shard.
 #[derive(Debug)]

@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{WhenBudgetFull, WriteCoordinator, route::RowSelection, selection};
 use crate::{
-    backoff::Backoff,
     config::{FOREVER, WriteOptions},
     error::{Certainty, FailedRows, RowId},
 };
+use quorate_transport::backoff::Backoff;
 
 /// The wait before the second attempt; it doubles, with jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);

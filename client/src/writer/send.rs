@@ -16,13 +16,13 @@ use tokio::{
 
 use super::{PushError, Pushed, SharedWriterState, key::BatchingKey, stats::WriterCounters};
 use crate::{
-    backoff::Backoff,
     config::WriteOptions,
     core::versions::WriteOrderTicket,
     error::{Certainty, FailedRows, RowId, WriteError},
     receipt::Receipt,
     write::{interrupted, route::RowSelection, selection},
 };
+use quorate_transport::backoff::Backoff;
 
 /// Longest wait between attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);

@@ -1,3 +1,5 @@
+//! This crate serves only Quorate's own crates, and has no stable API.
+//!
 //! The health of a Quorate cluster, as `quorate status` and the gateway's web page show it.
 //!
 //! ```no_run

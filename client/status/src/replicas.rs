@@ -48,7 +48,7 @@ impl Health {
     }
 
     /// Whether the replica can be written and read.
-    pub const fn is_usable(self) -> bool {
+    pub(crate) const fn is_usable(self) -> bool {
         matches!(self, Self::Ok | Self::Empty)
     }
 }
@@ -131,7 +131,7 @@ impl Replicas {
     }
 
     /// Adds how far a node has compared its replicas.
-    pub fn add_comparisons(&mut self, node: NodeId, comparisons: Comparisons) {
+    pub(crate) fn add_comparisons(&mut self, node: NodeId, comparisons: Comparisons) {
         self.comparisons.insert(node, comparisons);
     }
 
@@ -208,7 +208,7 @@ impl Replicas {
     }
 
     /// The owners of a shard, each with the condition of its replica.
-    pub fn healths(&self, shard: &Shard) -> impl Iterator<Item = (NodeId, Health)> {
+    pub(crate) fn healths(&self, shard: &Shard) -> impl Iterator<Item = (NodeId, Health)> {
         shard.owners.iter().map(|owner| (*owner, self.of(*owner, shard.id).1))
     }
 

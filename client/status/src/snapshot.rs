@@ -65,7 +65,7 @@ impl Snapshot {
     }
 
     /// The usable replicas that are not compared yet.
-    pub fn uncompared(&self) -> impl Iterator<Item = (ShardId, NodeId)> {
+    pub(crate) fn uncompared(&self) -> impl Iterator<Item = (ShardId, NodeId)> {
         self.survey.map.shards().flat_map(|place| {
             let usable =
                 self.replicas.healths(place.shard).filter(|(_, health)| health.is_usable());

@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, ClusterReport, admin::Direction};
+use quorate_client::{
+    Client,
+    admin::{ClusterReport, Direction},
+};
 use quorate_protocol::{
     boxed,
     id::{MetaIndex, NodeId},

@@ -36,12 +36,6 @@ pub fn first_few<S: Borrow<str>>(items: &[S], limit: usize) -> String {
     }
 }
 
-/// The released path of [`quorate_protocol::name::shell_word`].
-#[doc(hidden)]
-pub fn shell_word(word: &str) -> String {
-    quorate_protocol::name::shell_word(word).into_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

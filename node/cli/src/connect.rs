@@ -16,7 +16,9 @@ use std::{
 use clap::Args;
 use quorate_certs::{Credentials, Invitation, UnixTime, invitation};
 use quorate_client::{
-    Client, ClientBuilder, ClientConfig, Env, Error, config::Translation, error::Explanation,
+    Client, ClientBuilder, Env, Error,
+    config::{ClientConfig, Translation},
+    error::Explanation,
     transport::translation,
 };
 use quorate_protocol::{

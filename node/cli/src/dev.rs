@@ -19,7 +19,7 @@ use std::{
 };
 
 use clap::Args;
-use quorate_client::{Client, ClientConfig, Env};
+use quorate_client::{Client, Env, config::ClientConfig};
 use quorate_gateway::{Gateway, GatewayConfig, GatewayError};
 use quorate_node::config::HttpConfig;
 use quorate_status::Survey;
@@ -105,7 +105,7 @@ impl DevArgs {
             ..GatewayConfig::default()
         };
         files::limit_connections(&mut config);
-        Gateway::check(self.listen, &config).map_err(explain)?;
+        Gateway::check(&self.listen.into(), &config).map_err(explain)?;
         Ok(config)
     }
 }
@@ -176,7 +176,7 @@ async fn start_gateway(
     metrics.watch(HealthSubject::Gateway(client.clone(), config.consistency));
     let listen = port.local_addr().map_err(Fail::failed)?;
     drop(port);
-    let gateway = Gateway::start(client.clone(), listen, config).await.map_err(explain)?;
+    let gateway = Gateway::start(client.clone(), listen.into(), config).await.map_err(explain)?;
     metrics.share_with(&gateway);
     Ok((gateway, client, metrics))
 }

@@ -7,7 +7,7 @@
 
 use quorate_gateway::GatewayConfig;
 pub(crate) use quorate_node::platform::raise_open_file_limit as raise;
-use quorate_node::shard::further_shard_files;
+use quorate_node_shard::further_shard_files;
 use rustix::process::{Resource, getrlimit};
 
 /// Descriptors that are reserved for the process itself: sockets, segments, and the files of the
@@ -18,9 +18,8 @@ const RESERVED_DESCRIPTORS: u64 = 1_024;
 pub(crate) fn limit_connections(config: &mut GatewayConfig) {
     let limit = getrlimit(Resource::Nofile).current;
     let wanted = config.max_connections;
-    let [_, graphite, _] = config.listener_addresses();
     let (allowed, for_graphite) =
-        split_descriptors(descriptors_for_connections(limit), wanted, graphite.is_some());
+        split_descriptors(descriptors_for_connections(limit), wanted, config.graphite.is_some());
     config.max_connections = allowed;
     config.graphite_files = Some(for_graphite);
     if allowed < wanted {

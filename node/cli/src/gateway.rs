@@ -211,7 +211,7 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
 
     files::raise();
     files::limit_connections(&mut config);
-    Gateway::check_at(&args.listen, &config).map_err(refused)?;
+    Gateway::check(&args.listen, &config).map_err(refused)?;
     args.http.map_or(Ok(()), http::check)?;
     memory.install(None, Some(&config));
 
@@ -229,7 +229,8 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
     let client = args.cluster.open_lazy(&env, config.client_config())?;
     http.watch(HealthSubject::Gateway(client.clone(), config.consistency));
     let is_tls = config.tls_cert.is_some();
-    let gateway = Gateway::start_at(client.clone(), &args.listen, config).await.map_err(refused)?;
+    let gateway =
+        Gateway::start(client.clone(), args.listen.clone(), config).await.map_err(refused)?;
     http.share_with(&gateway);
 
     let mut ready = json!({ "ready": true, "addr": gateway.addr().to_string(), "tls": is_tls });
@@ -283,7 +284,7 @@ async fn serve(
 
     let renewed = async {
         while hangups.recv().await.is_some() {
-            gateway.look_at_certificates();
+            gateway.reload_certificates();
         }
         std::future::pending::<()>().await;
     };
@@ -356,7 +357,7 @@ mod tests {
     fn an_address_that_others_reach_needs_tls_or_a_word() {
         let check = |words: &[&str]| {
             let args = args(&[&["--listen", "0.0.0.0:8086"], words].concat()).unwrap();
-            Gateway::check_at(&args.listen, &args.settings().unwrap().0).map_err(refused)
+            Gateway::check(&args.listen, &args.settings().unwrap().0).map_err(refused)
         };
         let Err(Fail::Usage(why)) = check(&[]) else { panic!("it was taken") };
         let why = why.to_string();

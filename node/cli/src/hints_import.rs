@@ -14,7 +14,7 @@ use std::{
 
 use clap::Args;
 use indicatif::ProgressBar;
-use quorate_client::{Client, ClusterMap, Env, Level};
+use quorate_client::{Client, Env, Level, admin::ClusterMap};
 use quorate_loader::{BlockLoader, LoadOptions, Precision, Report};
 use serde_json::{Value, json};
 

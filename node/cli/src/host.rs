@@ -46,11 +46,8 @@ use quorate_certs::{
     files::{CA_CERT, CA_KEY, LEAF_CERT, LEAF_KEY},
 };
 use quorate_client::{Client, Env};
-use quorate_node::{
-    NodeConfig,
-    disk::{self, SystemDisk},
-    tools::Inventory,
-};
+use quorate_node::{NodeConfig, tools::Inventory};
+use quorate_segment::disk::{self, SystemDisk};
 use quorate_transport::local_node::LocalNode;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};

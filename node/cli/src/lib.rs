@@ -1,4 +1,5 @@
-//! The command `quorate`: one file for each subcommand.
+//! The command `quorate`, as a library that serves only its own program and tests, and has no
+//! stable API. Each subcommand has one file.
 //!
 //! Invariants: standard output has only results; logs and errors go to standard error. The exit
 //! code is 0 if everything was done, 1 if something was rejected, dropped or failed, and 2 for

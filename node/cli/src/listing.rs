@@ -4,7 +4,7 @@
 //! began.
 
 use clap::Args;
-use quorate_client::{Client, ClientConfig};
+use quorate_client::{Client, config::ClientConfig};
 use quorate_protocol::consistency::Level;
 
 use crate::fail::Fail;

@@ -10,7 +10,7 @@ use std::{
 
 use clap::{Args, Command};
 use clap_complete::Shell;
-use quorate_node::disk::{self, SystemDisk};
+use quorate_segment::disk::{self, SystemDisk};
 
 use crate::{fail::Fail, output::Output};
 

@@ -38,7 +38,7 @@ use quorate_gateway::{Gateway, ListenAddress};
 use quorate_memory::Machine;
 use quorate_node::{
     Node, NodeEnv, StartMode,
-    tools::{CLUSTER_FILE, Obstacle, copies},
+    tools::{CLUSTER_FILE, copies},
 };
 use settings::NodeFileSettings;
 
@@ -281,12 +281,11 @@ async fn run_once(
     let watched = Folder::open(&certs, unix_time(&world.env), time).map_err(Fail::advised)?;
     let credentials = watched.credentials().clone();
 
-    let obstacle = Obstacle::default();
     if let Some(http) = http {
-        http.watch(HealthSubject::Starting(obstacle.clone()));
+        http.watch(HealthSubject::Starting(world.obstacle.clone()));
     }
     let config = settings.node.clone();
-    let start = Node::start_reporting(config, credentials, world, args.mode(), obstacle);
+    let start = Node::start(config, credentials, world, args.mode());
     let node = tokio::select! {
         biased;
         () = stop.requested() => return Ok(None),
@@ -421,9 +420,9 @@ async fn reload(
     hangups: &mut Signal,
 ) {
     while hangups.recv().await.is_some() {
-        node.look_at_certificates();
+        node.reload_certificates();
         if let Some(gateway) = gateway {
-            gateway.look_at_certificates();
+            gateway.reload_certificates();
         }
 
         match args.settings_on(settings.memory.machine) {

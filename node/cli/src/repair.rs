@@ -8,7 +8,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use quorate_client::{Client, Env, Error, RepairRange, RepairReport};
+use quorate_client::{
+    Client, Env, Error,
+    admin::{RepairRange, RepairReport},
+};
 use quorate_protocol::{
     id::NodeId,
     map::ClusterMap,

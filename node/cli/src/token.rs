@@ -12,7 +12,7 @@ mod revoke;
 use std::time::Duration;
 
 use clap::Subcommand;
-use quorate_client::{Code, Env, Error};
+use quorate_client::{Env, Error, error::Code};
 
 use crate::fail::Fail;
 

@@ -116,15 +116,6 @@ impl MetaError {
             Self::Stopped(_) => Code::ShuttingDown,
         }
     }
-
-    /// Whether the same call may succeed later.
-    #[must_use]
-    pub const fn retryable(&self) -> bool {
-        matches!(
-            self,
-            Self::NotStarted | Self::Forward { .. } | Self::NoLeader | Self::Deadline | Self::Disk
-        )
-    }
 }
 
 /// Why the metadata environment could not be read or written.

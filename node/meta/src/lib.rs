@@ -1,3 +1,5 @@
+//! This crate serves only Quorate's own crates, and has no stable API.
+//!
 //! The cluster metadata, replicated with Raft: the nodes, databases, shard groups and field types
 //! that the whole cluster agrees on. Programs use `quorate-node` instead of this crate, so only the
 //! settings and errors that `quorate-node` exposes are documented here.
@@ -132,10 +134,6 @@ pub use self::{
     config::MetaConfig,
     error::{MetaError, StoreError},
 };
-
-/// Unused. It stays for `quorate_node::config::TABLES`, which a release has.
-#[doc(hidden)]
-pub const CONFIG_SOURCE: &str = include_str!("config.rs");
 
 /// Tells the wall clock's time in ns since the Unix epoch.
 #[doc(hidden)]

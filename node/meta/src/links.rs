@@ -71,11 +71,6 @@ impl Links {
         self.0.locked().reaches.insert(member, nodes);
     }
 
-    /// Whether a member has reported that it reaches a node.
-    pub fn reaches(&self, member: NodeId, node: NodeId) -> bool {
-        self.0.locked().reaches.get(&member).is_some_and(|nodes| nodes.contains(&node))
-    }
-
     /// Records that a member has answered an append directly.
     pub(super) fn note_answer(&self, member: NodeId) {
         let mut state = self.0.locked();

@@ -108,22 +108,12 @@ pub struct Handoff {
 
 impl Handoff {
     /// Opens all queues under `directory`. `salt` is a random number that is drawn at each start.
-    /// The call blocks while it reads the headers and the ends of live segments.
+    /// The call blocks while it reads the headers and the ends of live segments. Unreadable hints
+    /// are noted in `losses`, now and later.
     ///
     /// # Errors
     /// Only if the directory itself cannot be used. Problems inside it are in the report.
     pub fn open(
-        config: HandoffConfig,
-        directory: PathBuf,
-        salt: u64,
-        disk: Arc<dyn Disk>,
-        executor: Executor,
-    ) -> Result<(Self, OpenReport), HandoffError> {
-        Self::open_noting(config, directory, salt, disk, executor, Losses::default())
-    }
-
-    /// Like [`open`](Self::open), and notes unreadable hints in `losses`, now and later.
-    pub fn open_noting(
         config: HandoffConfig,
         directory: PathBuf,
         salt: u64,

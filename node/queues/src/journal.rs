@@ -174,27 +174,13 @@ impl Journal {
     /// Opens the journal: passes every intact record to `recovered` in order, and then starts
     /// accepting appends. This call blocks on disk I/O.
     ///
+    /// A [`BoundsFile`] records the range of sequence numbers that must exist. With one, the call
+    /// also detects records that are missing at the start or the end of the journal.
+    ///
     /// # Errors
     /// Returns a [`JournalOpenError`] if the journal cannot be opened. Damage inside the files is
     /// not an error: the [`Recovery`] reports it.
     pub fn open(
-        config: JournalConfig,
-        home: JournalHome,
-        disk: Arc<dyn Disk>,
-        executor: Executor,
-        sink: Arc<dyn Sink>,
-        recovered: &mut dyn FnMut(Committed),
-    ) -> Result<(Self, Recovery), JournalOpenError> {
-        Self::open_with_bounds(config, home, None, disk, executor, sink, recovered)
-    }
-
-    /// Opens the journal as [`Self::open`] does, and can also detect records that are missing at
-    /// its start or its end. That needs a [`BoundsFile`], which records the range of sequence
-    /// numbers that must exist.
-    ///
-    /// # Errors
-    /// As [`Self::open`].
-    pub fn open_with_bounds(
         config: JournalConfig,
         home: JournalHome,
         bounds_file: Option<BoundsFile>,

@@ -1,3 +1,5 @@
+//! This crate serves only Quorate's own crates, and has no stable API.
+//!
 //! The queues of a Quorate node, and the base of its other stores. Programs use `quorate-node`
 //! instead of this crate.
 //!
@@ -45,11 +47,3 @@ mod spec;
 pub mod ticks;
 
 use quorate_segment::{self as segment, disk, executor};
-
-// These are unused. They stay for `quorate_node::config::TABLES`, which a release has.
-#[doc(hidden)]
-pub const JOURNAL_SOURCE: &str = include_str!("journal/config.rs");
-#[doc(hidden)]
-pub const HANDOFF_SOURCE: &str = include_str!("handoff/config.rs");
-#[doc(hidden)]
-pub const DRAIN_SOURCE: &str = include_str!("handoff/drain.rs");

@@ -1,3 +1,5 @@
+//! This crate serves only Quorate's own crates, and has no stable API.
+//!
 //! The shard store keeps the rows of a Quorate node's shards, each in a log-structured merge tree
 //! (LSM tree) inside LMDB. Programs use `quorate-node` instead of this crate, so only the settings
 //! and errors that `quorate-node` exposes are documented here.
@@ -157,11 +159,6 @@ pub use self::{
     config::Config,
     error::{EnvError, ShardError},
 };
-
-/// The source text of the settings. It is kept only because the released constant
-/// `quorate_node::config::TABLES` refers to it.
-#[doc(hidden)]
-pub const CONFIG_SOURCE: &str = include_str!("config.rs");
 
 /// The storage engine for all shards of a node. Clones share the same store.
 #[derive(Clone)]

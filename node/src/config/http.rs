@@ -28,6 +28,7 @@ impl Default for HttpConfig {
     }
 }
 
+#[doc(hidden)]
 impl HttpConfig {
     /// The timeout for receiving the request line and the headers of a request.
     #[must_use]

@@ -108,6 +108,7 @@ impl NodeConfig {
     }
 
     /// The most memory that each component of a node with these settings takes.
+    #[doc(hidden)]
     #[must_use]
     pub fn memory_parts(&self) -> Vec<Part> {
         let limits = &self.limits;

@@ -98,7 +98,7 @@ impl Health {
     }
 
     /// The health of a node that no longer serves.
-    pub fn stopping() -> Self {
+    pub(crate) fn stopping() -> Self {
         Self::of(vec![HealthProblem::new("stopping", "the node is stopping")])
     }
 

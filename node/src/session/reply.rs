@@ -102,7 +102,7 @@ impl ReplySink {
     }
 
     /// Waits until the node takes no more requests. An endless answer should end then.
-    pub fn stopping(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
+    pub(crate) fn stopping(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         self.request.stopping()
     }
 

@@ -14,6 +14,7 @@ use quorate_transport::certificates::follow;
 use super::Node;
 use crate::{context::NodeContext, server::Server};
 
+#[doc(hidden)]
 impl Node {
     /// Uses these credentials from now on, for incoming and outgoing connections. Connections with
     /// the old credentials are replaced within `transport.renew_spread`, while requests continue.
@@ -40,7 +41,7 @@ impl Node {
     }
 
     /// Checks the directory of [`Self::follow_certificates`] now.
-    pub fn look_at_certificates(&self) {
+    pub fn reload_certificates(&self) {
         self.certificates_changed.notify_one();
     }
 }

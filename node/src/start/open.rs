@@ -106,7 +106,7 @@ pub(super) async fn open(
     // more records and would hide the difference.
     ledger.drop_outdated_cursors(&shards);
     let mut unfoldable_shards = BTreeSet::new();
-    let (journal, recovery) = Journal::open_with_bounds(
+    let (journal, recovery) = Journal::open(
         config.journal.clone(),
         home,
         Some(BoundsFile::new(data.join("bounds"), identity.instance())),
@@ -157,14 +157,8 @@ pub(super) async fn open(
         }
     }
 
-    let (handoff, report) = Handoff::open_noting(
-        config.handoff.clone(),
-        directory,
-        salt,
-        disk,
-        executor,
-        losses.clone(),
-    )?;
+    let (handoff, report) =
+        Handoff::open(config.handoff.clone(), directory, salt, disk, executor, losses.clone())?;
     handoff.limit_to_share(config.low_space_bytes);
     pending_hints::check(&data, identity.cluster(), &handoff, &losses);
     for (target, reason) in &report.failed {

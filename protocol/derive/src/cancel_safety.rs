@@ -19,12 +19,18 @@ fn is_async(rest: &str, file: &str) -> bool {
         || (head.starts_with("pub type ") && head.contains("BoxStream"))
 }
 
+/// Whether the code ends inside an `impl` block that is hidden as a whole.
+fn is_in_hidden_block(code: &str) -> bool {
+    code.rsplit_once("#[doc(hidden)]\nimpl").is_some_and(|(_, block)| !block.contains("\n}\n"))
+}
+
 /// The first lines of the items that lack the statement.
 fn silent_items(file: &str) -> Vec<&str> {
     let is_silent = |at: &usize| {
         let above = file[..*at].trim_end().lines().rev().map(str::trim);
         let mut above = above.take_while(|line| line.starts_with("///") || line.starts_with("#["));
         is_async(&file[*at..], file)
+            && !is_in_hidden_block(&file[..*at])
             && !above.any(|line| line == "/// # Cancel safety" || line == "#[doc(hidden)]")
     };
     let items = file.match_indices("pub ").map(|(at, _)| at).filter(is_silent);
@@ -35,9 +41,7 @@ fn search(path: &Path, found: &mut Vec<String>) {
     for entry in fs::read_dir(path).into_iter().flatten() {
         search(&entry.unwrap().path(), found);
     }
-    // The released methods are hidden as a whole.
-    if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("released.rs")
-    {
+    if path.extension().is_some_and(|extension| extension == "rs") {
         let file = fs::read_to_string(path).unwrap();
         found.extend(silent_items(&file).iter().map(|item| format!("{}: {item}", path.display())));
     }

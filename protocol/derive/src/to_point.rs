@@ -27,7 +27,7 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
         quote! {
             #[automatically_derived]
             #[allow(unused_qualifications)]
-            impl #generics #client::PointTime for #ident #types #bounds {
+            impl #generics #client::write::PointTime for #ident #types #bounds {
                 fn point_time(&self) -> i64 {
                     #time
                 }
@@ -45,7 +45,7 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
         #[automatically_derived]
         #[allow(unused_qualifications)]
         impl #generics #client::ToPoint for #ident #types #bounds {
-            fn to_builder(&self) -> #client::PointBuilder {
+            fn to_builder(&self) -> #client::write::PointBuilder {
                 let builder = #client::Point::builder(#measurement);
                 #(#parts)*
                 builder
@@ -68,7 +68,7 @@ fn member_statement(member: &StructMember<'_>, client: &Path) -> Option<TokenStr
             builder.tag(#name, ::std::string::ToString::to_string(#value))
         },
         MemberKind::Field => quote_spanned! {span=>
-            builder.field(#name, <#client::Value as ::core::convert::From<_>>::from(::core::clone::Clone::clone(#value)) #signed)
+            builder.field(#name, <#client::write::Value as ::core::convert::From<_>>::from(::core::clone::Clone::clone(#value)) #signed)
         },
         MemberKind::Time | MemberKind::Skip => return None,
     };
@@ -92,7 +92,7 @@ fn time(member: &StructMember<'_>, client: &Path) -> TokenStream {
     let ns = match TimeType::of(ty) {
         TimeType::Signed => return quote!(self.#ident),
         TimeType::Other => {
-            return quote_spanned!(span=> #client::unix_ns(::core::clone::Clone::clone(&self.#ident)));
+            return quote_spanned!(span=> #client::write::unix_ns(::core::clone::Clone::clone(&self.#ident)));
         }
         TimeType::Unsigned => quote!(self.#ident),
         TimeType::Duration => quote_spanned!(span=> ::core::time::Duration::as_nanos(&self.#ident)),

@@ -1,3 +1,5 @@
+//! This crate serves only Quorate's own crates, and has no stable API.
+//!
 //! The memory of a process that runs a node or a gateway.
 //!
 //! The setting `memory` is divided into [`Part`]s, and each part adds its bytes to a [`Counter`]

@@ -1,9 +1,7 @@
 //! Takes the locks of the standard library without regard to poisoning, so that a panic in one
 //! request does not fail all later ones.
 //!
-//! This is here because this crate lies below all those that start threads. The locks of
-//! `parking_lot` would do the same, but the released types that hold one would stop being
-//! `RefUnwindSafe`.
+//! This is here because this crate lies below all those that start threads.
 
 use std::sync::{LockResult, Mutex, MutexGuard, PoisonError};
 

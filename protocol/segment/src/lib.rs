@@ -1,3 +1,5 @@
+//! This crate serves only Quorate's own crates, and has no stable API.
+//!
 //! Durable logs: a replaceable disk, segments of checksummed records, and group commit.
 //!
 //! A segment is an append-only file. A node's journal (its write-ahead log), its hint queues, their

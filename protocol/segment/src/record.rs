@@ -16,7 +16,7 @@ pub const MAGIC: [u8; 4] = *b"QREC";
 /// The smallest record: header and end mark.
 pub const SMALLEST: u64 = total(0);
 /// The highest sequence. No log reaches it, and counting past it does not overflow.
-pub const MAX_SEQUENCE: u64 = i64::MAX as u64;
+pub(crate) const MAX_SEQUENCE: u64 = i64::MAX as u64;
 /// The largest payload the format can carry; limits in configurations are lower.
 pub const MAX_PAYLOAD: usize = 1 << 30;
 
@@ -87,7 +87,13 @@ pub fn encode(seed: u32, meta: &RecordMeta, payload: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Appends what stands before a payload of `length` bytes with this checksum.
-pub fn encode_head(seed: u32, meta: &RecordMeta, length: usize, payload: u32, out: &mut Vec<u8>) {
+pub(crate) fn encode_head(
+    seed: u32,
+    meta: &RecordMeta,
+    length: usize,
+    payload: u32,
+    out: &mut Vec<u8>,
+) {
     let start = out.len();
     // Callers bound payloads far below 4 GiB (see MAX_PAYLOAD).
     let length = length as u32;

@@ -38,6 +38,7 @@ pub struct FieldWindows {
     pub windows: Vec<(i64, Partial)>,
 }
 
+#[doc(hidden)]
 impl FieldWindows {
     /// Appends the encoded windows to `out`, with the series key and a checksum.
     pub fn encode(&self, out: &mut Vec<u8>) {

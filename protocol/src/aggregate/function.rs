@@ -61,6 +61,7 @@ impl Partial {
     ///
     /// # Errors
     /// The sum, or the sum that a mean of floats needs, does not fit into its type.
+    #[doc(hidden)]
     pub fn result(&self, function: Function) -> Result<Option<Value>, SumOverflow> {
         let kind = self.kind();
         let over = |kind| SumOverflow { function, kind, count: self.count };

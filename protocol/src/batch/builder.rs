@@ -33,6 +33,7 @@ impl Batch {
     }
 
     /// Adds a point, and returns its measurement index and row index, as in [`Self::rows_iter`].
+    #[doc(hidden)]
     pub fn push_row(&mut self, point: &Point) -> (usize, u32) {
         let at = self.measurement_at(key::measurement_of(point.key()));
         let measurement = &mut self.measurements[at];
@@ -56,6 +57,7 @@ impl Batch {
     ///
     /// # Errors
     /// Fails if line protocol cannot express the name.
+    #[doc(hidden)]
     pub fn measurement(
         &mut self,
         name: impl AsRef<[u8]>,
@@ -68,6 +70,7 @@ impl Batch {
     ///
     /// # Errors
     /// Fails if line protocol cannot express the name.
+    #[doc(hidden)]
     pub fn measurement_index(&mut self, name: impl AsRef<[u8]>) -> Result<usize, PointError> {
         key::check_measurement(name.as_ref())?;
         let mut escaped = Vec::with_capacity(name.as_ref().len() + 4);
@@ -118,6 +121,7 @@ impl Batch {
     ///
     /// # Panics
     /// If there is no such position.
+    #[doc(hidden)]
     #[inline]
     pub fn measurement_mut(&mut self, index: usize) -> &mut MeasurementBuilder {
         &mut self.measurements[index]
@@ -125,6 +129,7 @@ impl Batch {
 
     /// The measurements, in order of first appearance; their positions are the measurement indices
     /// of [`Batch::rows_iter`] and [`super::Selection`].
+    #[doc(hidden)]
     #[must_use]
     pub fn measurements(&self) -> &[MeasurementBuilder] {
         &self.measurements
@@ -150,6 +155,7 @@ impl Batch {
 
     /// The measurement index, row index, series hash and time of every row. This is all that is
     /// needed to route rows to shards.
+    #[doc(hidden)]
     pub fn rows_iter(&self) -> impl Iterator<Item = (usize, u32, u64, i64)> {
         self.measurements.iter().enumerate().flat_map(|(at, measurement)| {
             measurement.rows().map(move |(RowRef(row), series, time)| {
@@ -160,6 +166,7 @@ impl Batch {
 
     /// Converts one row back to a point, given its measurement index and row index. Returns `None`
     /// if there is no such row, or if it has no field.
+    #[doc(hidden)]
     #[must_use]
     pub fn point(&self, measurement: usize, row: u32) -> Option<Point> {
         self.measurements.get(measurement)?.point(RowRef(row))
@@ -174,6 +181,7 @@ impl Batch {
 
     /// Applies `change` to the time of every row, for example to convert its unit. The results are
     /// clamped to the valid range of times.
+    #[doc(hidden)]
     pub fn map_times(&mut self, change: impl Fn(i64) -> i64) {
         for row in self.measurements.iter_mut().flat_map(|measurement| &mut measurement.rows) {
             row.time = change(row.time).clamp(MIN_TIME, MAX_TIME);

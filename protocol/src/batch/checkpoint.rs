@@ -20,9 +20,9 @@ impl SeriesCheckpoint {
     }
 }
 
+#[doc(hidden)]
 impl Batch {
     /// Notes the present series for [`Self::roll_back`].
-    #[doc(hidden)]
     #[must_use]
     pub fn series_checkpoint(&self) -> SeriesCheckpoint {
         let tables = self.measurements().iter().map(|measurement| measurement.table.size());
@@ -31,7 +31,6 @@ impl Batch {
 
     /// Removes all rows, and the measurements and series that were added after the checkpoint,
     /// which must come from this batch.
-    #[doc(hidden)]
     pub fn roll_back(&mut self, checkpoint: &SeriesCheckpoint) {
         self.truncate_measurements(checkpoint.tables.len());
 
@@ -47,7 +46,6 @@ impl Batch {
     }
 
     /// Removes all rows, and frees the memory that the batch keeps only to be filled faster.
-    #[doc(hidden)]
     pub fn free_buffers(&mut self) {
         for at in 0..self.measurements().len() {
             self.measurement_mut(at).free_buffers();

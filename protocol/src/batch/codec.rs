@@ -37,6 +37,6 @@ pub const fn zigzag(value: i64) -> u64 {
 
 /// Undoes [`zigzag`].
 #[must_use]
-pub const fn unzigzag(value: u64) -> i64 {
+pub(crate) const fn unzigzag(value: u64) -> i64 {
     (value >> 1).cast_signed() ^ -((value & 1).cast_signed())
 }

@@ -23,6 +23,7 @@ pub struct Column {
 
 impl Column {
     /// A column without rows.
+    #[doc(hidden)]
     #[must_use]
     pub fn new(field: FieldId, name: Bytes, kind: FieldType) -> Self {
         Self { field, name, present: Presence::all(0), values: Values::with_capacity(kind, 0) }
@@ -42,6 +43,7 @@ impl Column {
     }
 
     /// Adds a row without a value.
+    #[doc(hidden)]
     pub fn push_absent(&mut self) {
         self.present.push(false);
         self.values.push_empty();
@@ -54,6 +56,7 @@ impl Column {
     }
 
     /// Adds rows of another column of the same field.
+    #[doc(hidden)]
     #[inline]
     pub fn extend(&mut self, other: &Self, range: std::ops::Range<usize>) {
         self.present.extend(&other.present, range.clone());
@@ -61,6 +64,7 @@ impl Column {
     }
 
     /// The rows of a range as a column of their own.
+    #[doc(hidden)]
     #[must_use]
     pub fn slice(&self, range: std::ops::Range<usize>) -> Self {
         Self {

@@ -7,7 +7,7 @@
 //! [`EncodedBatch::check`], which builds no rows. The node decodes the part only later, for a query
 //! or for compaction.
 
-use std::{ops::Range, sync::Arc};
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -18,14 +18,12 @@ use super::{
 };
 use crate::{
     id::{BatchId, Version},
-    point::key,
     rows::Rows,
 };
 
 mod block_index;
 mod check;
 mod excerpt;
-mod keys;
 mod known;
 mod lazy;
 mod measurement;
@@ -36,9 +34,8 @@ mod tags;
 pub use block_index::BlockIndex;
 pub use check::{Home, PartError};
 pub use excerpt::{EncodedMeasurement, Excerpt};
-pub use keys::{DecodedKeys, SeriesList};
 pub use known::KnownSeries;
-pub use lazy::{EncodedColumn, EncodedSeries, LazyMeasurement, Outline};
+pub use lazy::{EncodedColumn, EncodedSeries, LazyMeasurement};
 pub use samples::{Sample, SampledField, Samples};
 pub use tags::SeriesTags;
 
@@ -121,30 +118,9 @@ impl EncodedBatch {
     /// # Errors
     /// The part breaks a rule of the format.
     pub fn decode(&self) -> Result<DecodedBatch, DecodeError> {
-        self.decode_with(&mut DecodedKeys::default())
-    }
-
-    /// Decodes and verifies the whole part. This is faster than [`Self::decode`] if the cache
-    /// `keys` has the same series from an earlier part.
-    ///
-    /// # Errors
-    /// The part breaks a rule of the format.
-    pub fn decode_with(&self, keys: &mut DecodedKeys) -> Result<DecodedBatch, DecodeError> {
-        let measurements = self.decode_listed(keys)?.into_iter().map(Into::into).collect();
+        let measurements =
+            self.walk(|block, budget| measurement::decode(&self.bytes, block, budget))?;
         Ok(DecodedBatch { header: self.header, measurements })
-    }
-
-    /// Decodes and verifies the whole part, and returns its measurements. Each measurement shares
-    /// its list of series with the cache `keys` if possible. Unlike [`Self::decode_with`], this
-    /// does no work per series for a cached list.
-    ///
-    /// # Errors
-    /// The part breaks a rule of the format.
-    pub fn decode_listed(
-        &self,
-        keys: &mut DecodedKeys,
-    ) -> Result<Vec<ListedMeasurement>, DecodeError> {
-        self.walk(|block, budget| measurement::decode(&self.bytes, block, budget, keys))
     }
 
     /// Calls `read` for every measurement, checks the total rows and time range against the header,
@@ -209,37 +185,6 @@ pub struct DecodedMeasurement {
     pub times: Vec<i64>,
     /// The columns, ascending by field id. Every row has a value in at least one.
     pub columns: Vec<Column>,
-}
-
-/// One measurement of a verified part. Its list of series may be shared with other parts.
-#[derive(Clone, Debug)]
-pub struct ListedMeasurement {
-    /// The measurement's name, escaped as in series keys.
-    pub escaped_name: Bytes,
-    /// The series, each once, in row order.
-    pub series: SeriesList,
-    /// How many rows each series has.
-    pub counts: Vec<usize>,
-    /// The time of every row; strictly ascending within a series.
-    pub times: Vec<i64>,
-    /// The columns, ascending by field id. Every row has a value in at least one.
-    pub columns: Vec<Column>,
-}
-
-impl From<ListedMeasurement> for DecodedMeasurement {
-    fn from(listed: ListedMeasurement) -> Self {
-        let ListedMeasurement { escaped_name, series, counts, times, columns } = listed;
-        let mut end = 0_u32;
-        let one = |((key, hash), count): ((Bytes, u64), usize)| {
-            // The cast is lossless, because a part has fewer than 2^32 rows.
-            let rows = end..end + count as u32;
-            end = rows.end;
-            DecodedSeries { key, hash, rows }
-        };
-        let series = Arc::unwrap_or_clone(series.keys).into_iter().zip(counts).map(one).collect();
-        let name = key::unescape_measurement(&escaped_name).into();
-        Self { name, escaped_name, series, times, columns }
-    }
 }
 
 /// One series of a verified part.

@@ -95,6 +95,7 @@ impl Layout {
     }
 
     /// The columns: names (unescaped) and types, in the order that rows give their values in.
+    #[doc(hidden)]
     #[must_use]
     pub fn columns(&self) -> &[(Bytes, FieldType)] {
         &self.0.columns
@@ -126,6 +127,7 @@ impl fmt::Debug for Layout {
 
 impl Series {
     /// The layout that the series belongs to.
+    #[doc(hidden)]
     #[must_use]
     pub const fn layout(&self) -> &Layout {
         &self.layout
@@ -138,6 +140,7 @@ impl Series {
     }
 
     /// The hash of the key, which decides the shard.
+    #[doc(hidden)]
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.layout.table().hash(self.id)

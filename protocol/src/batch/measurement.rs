@@ -159,7 +159,7 @@ impl MeasurementBuilder {
 
     /// The measurement's name, escaped as in series keys.
     #[must_use]
-    pub fn escaped_name(&self) -> &[u8] {
+    pub(crate) fn escaped_name(&self) -> &[u8] {
         self.table.escaped()
     }
 

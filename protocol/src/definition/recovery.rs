@@ -169,6 +169,7 @@ impl LostAccess {
     pub const MINOR: u16 = 5;
 }
 
+#[doc(hidden)]
 impl ClusterMap {
     /// The record that this cluster was recovered from the cluster `lost`, which had lost its Raft
     /// majority.

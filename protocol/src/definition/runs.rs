@@ -185,7 +185,7 @@ impl Runs {
     /// Converts a definition to the form that a backup stores. A continuous query gets its current
     /// progress as its start, so that it resumes there after a restore.
     #[must_use]
-    pub fn resumable(&self, definition: &Arc<Definition>) -> Arc<Definition> {
+    pub(crate) fn resumable(&self, definition: &Arc<Definition>) -> Arc<Definition> {
         let Some(query) = definition.as_query() else { return Arc::clone(definition) };
         let query = ContinuousQuery { due: self.due(query), backfill: None, ..query.clone() };
         Arc::new(Definition::Query(query))

@@ -55,17 +55,6 @@ impl<'a> Cover<'a> {
         )
     }
 
-    /// Whether a single deletion covers every value with a time in `times` and a version of at most
-    /// `highest`. If so, a read can skip those values.
-    #[must_use]
-    pub fn covers_all(&self, times: RangeInclusive<i64>, highest: Version) -> bool {
-        self.0.iter().any(|deletion| {
-            let predicate = deletion.predicate();
-            let spans = predicate.from <= *times.start() && *times.end() < predicate.to;
-            spans && predicate.field.is_none() && highest <= deletion.version
-        })
-    }
-
     /// Removes the covered values, and then the rows and columns that have no value left. Returns
     /// whether any value was covered.
     pub fn apply(&self, rows: &mut Rows) -> bool {

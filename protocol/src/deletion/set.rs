@@ -231,17 +231,6 @@ impl Deletions {
             || self.retired.highest.is_some_and(|highest| fields.any(|field| field <= highest))
     }
 
-    /// Whether this field id may have been dropped by a deletion that is limited to `policy`. Other
-    /// policies may still use the id.
-    #[must_use]
-    pub fn is_retired_in(&self, policy: PolicyId, field: FieldId) -> bool {
-        let mut drops =
-            self.iter().filter(|deletion| deletion.request.dropped_in() == Some(policy));
-        drops.any(|deletion| {
-            deletion.retires(field, deletion.predicate().field.as_deref().unwrap_or_default())
-        })
-    }
-
     /// Whether the field with this id and name was dropped in a policy. The names of the
     /// measurement and the field are unescaped.
     #[doc(hidden)]

@@ -190,7 +190,6 @@ fn a_drop_covers_its_ids_in_every_version_and_its_name_up_to_its_own() {
     assert!(cover.covers(FieldId(8), b"f", 0, Version(5)), "a spool registered the name again");
     assert!(!cover.covers(FieldId(8), b"f", 0, Version(6)));
     assert!(!cover.covers(FieldId(9), b"g", 0, Version(1)));
-    assert!(!cover.covers_all(0..=0, Version(1)), "other fields stay");
     assert!(!cover.within(0..=0, Version(9)).is_empty());
 }
 
@@ -204,7 +203,8 @@ fn ten_thousand_deletions_cost_another_series_next_to_nothing() {
     assert!(deletions.work(b"cpu,dc=eu,host=other") <= 2);
     assert_eq!(deletions.work(b"mem,dc=us,host=other"), 0);
     let cover = deletions.cover(POLICY, b"cpu,dc=eu,host=h42");
-    assert!(cover.covers_all(0..=9, Version(42)) && !cover.covers_all(0..=9, Version(43)));
+    let covers = |version| cover.covers(FieldId(1), b"f", 9, Version(version));
+    assert!(covers(42) && !covers(43));
     assert_eq!((deletions.newest(), deletions.version()), (DeletionId(10_000), Version(10_000)));
 }
 
@@ -454,10 +454,6 @@ fn a_drop_retires_ids_only_in_its_policy_measurements_and_field() {
                     && retired_ids.contains(&id)
             });
 
-            assert_eq!(deletions.is_retired_in(POLICY, FieldId(5)), predicate.policy.is_some());
-            assert!(!deletions.is_retired_in(POLICY, FieldId(6)));
-            assert!(!deletions.is_retired_in(PolicyId(2), FieldId(5)));
-
             deletions.remove(&[DeletionId(7)]);
             assert_retires(&deletions, |_, _, _, _| false);
         }
@@ -470,15 +466,6 @@ fn only_newer_values_of_newer_fields_pass_the_quick_test() {
     for (version, field, may_cover) in [(5, 8, true), (6, 7, true), (6, 8, false)] {
         let fields = [FieldId(9), FieldId(field)].into_iter();
         assert_eq!(deletions.may_cover(Version(version), fields), may_cover, "{version}, {field}");
-    }
-}
-
-#[test]
-fn a_read_skips_values_only_if_the_range_has_all_their_times() {
-    let deletions = set([deletion(1, Predicate { from: 2, to: 5, ..named("m") }, 5, Vec::new())]);
-    let cover = deletions.cover(POLICY, b"m");
-    for (times, is_covered) in [(2..=4, true), (1..=4, false), (2..=5, false)] {
-        assert_eq!(cover.covers_all(times.clone(), Version(5)), is_covered, "{times:?}");
     }
 }
 

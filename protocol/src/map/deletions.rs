@@ -11,6 +11,7 @@ use crate::{
     id::{DatabaseId, DeletionId, Version},
 };
 
+#[doc(hidden)]
 impl ClusterMap {
     /// The deletions of a database, if it has any. Maps share the set until one of its records
     /// changes.

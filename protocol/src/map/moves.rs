@@ -125,6 +125,7 @@ impl Move {
     }
 }
 
+#[doc(hidden)]
 impl ClusterMap {
     /// The move of a shard, if it has one.
     #[must_use]

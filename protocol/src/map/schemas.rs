@@ -100,7 +100,7 @@ impl PolicySchema {
 
     /// A copy of this schema without its measurements and fields.
     #[must_use]
-    pub fn without_fields(&self) -> Self {
+    pub(crate) fn without_fields(&self) -> Self {
         Self { inventory: self.inventory.clone(), measurements: Vec::new(), ..*self }
     }
 }
@@ -108,12 +108,14 @@ impl PolicySchema {
 impl Database {
     /// The id and type that each field name was first given, in any policy. [`ClusterMap::schema`]
     /// returns the fields of one policy.
+    #[doc(hidden)]
     #[must_use]
     pub fn schema(&self) -> Schema<'_> {
         Schema { measurements: &self.measurements }
     }
 }
 
+#[doc(hidden)]
 impl ClusterMap {
     /// The fields of a policy of this database.
     #[must_use]
@@ -155,14 +157,12 @@ impl ClusterMap {
 
     /// The bytes that the measurement and field names of all databases count towards their
     /// [limit](crate::schema::MAX_NAME_BYTES). Takes time linear in the number of fields.
-    #[doc(hidden)]
     #[must_use]
     pub fn name_bytes(&self) -> usize {
         self.databases.iter().map(|database| self.name_bytes_of(database)).sum()
     }
 
     /// The share of one database in [`Self::name_bytes`].
-    #[doc(hidden)]
     #[must_use]
     pub fn name_bytes_of(&self, database: &Database) -> usize {
         let bytes = |measurement: &Arc<Measurement>| {

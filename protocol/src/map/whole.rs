@@ -36,6 +36,7 @@ pub const fn may_lack(owners: usize, gone: u32) -> usize {
     (owners + gone as usize).saturating_sub(1) / 2
 }
 
+#[doc(hidden)]
 impl ClusterMap {
     /// Why a shard is not whole (fully replicated). Returns `None` if it is whole.
     #[must_use]

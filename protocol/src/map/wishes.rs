@@ -82,6 +82,7 @@ pub struct GroupCopies {
     pub copies: u32,
 }
 
+#[doc(hidden)]
 impl ClusterMap {
     /// Whether a node is being drained, or must stay empty after a drain.
     #[must_use]

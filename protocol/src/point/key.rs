@@ -62,7 +62,7 @@ pub fn unescaped_tag(name: &[u8]) -> Cow<'_, [u8]> {
 
 /// Removes the escapes from a field name of a line. Unlike in tags, quotes may be escaped too.
 #[must_use]
-pub fn unescape_field(name: &[u8]) -> Vec<u8> {
+pub(crate) fn unescape_field(name: &[u8]) -> Vec<u8> {
     unescape(name, |byte| matches!(byte, b',' | b' ' | b'=' | b'"'))
 }
 

@@ -29,7 +29,7 @@ pub fn write_line<'a>(
 }
 
 /// Appends a field's name, escaped. A quote is escaped only if a backslash precedes it.
-pub fn write_field_name(out: &mut Vec<u8>, name: &[u8]) {
+pub(crate) fn write_field_name(out: &mut Vec<u8>, name: &[u8]) {
     let mut previous = 0;
     for &byte in name {
         if matches!(byte, b',' | b' ' | b'=') || (byte == b'"' && previous == b'\\') {

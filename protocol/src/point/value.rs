@@ -104,6 +104,7 @@ impl Value {
     }
 
     /// See [`ValueRef::canonical_cmp`].
+    #[doc(hidden)]
     #[must_use]
     pub fn canonical_cmp(&self, other: &Self) -> Ordering {
         self.as_ref().canonical_cmp(other.as_ref())
@@ -127,6 +128,7 @@ impl<'a> ValueRef<'a> {
     /// number's big-endian bytes, or a string's bytes, as unsigned bytes. It is not a numeric
     /// order: negative integers come after positive ones. Values of different types, which one
     /// field never has, order by type.
+    #[doc(hidden)]
     #[must_use]
     pub fn canonical_cmp(self, other: ValueRef<'_>) -> Ordering {
         match (self, other) {

@@ -30,7 +30,8 @@ pub struct Size {
 
 impl Size {
     /// The limit that everything meets.
-    pub const UNLIMITED: Self = Self { rows: usize::MAX, cells: usize::MAX, bytes: usize::MAX };
+    pub(crate) const UNLIMITED: Self =
+        Self { rows: usize::MAX, cells: usize::MAX, bytes: usize::MAX };
 
     /// The limit for rows that are sent as one block in one network frame. The rows may fill half
     /// of the frame. The rest is reserved for their field names, their series key, and small
@@ -141,6 +142,7 @@ impl RowsRef<'_> {
     }
 }
 
+#[doc(hidden)]
 impl Rows {
     /// Cuts the rows into pieces that ascend by their first times, or returns `None` if they fit as
     /// they are. Unlike [`RowsRef::cuts`], this also divides the rows of a single time if they are

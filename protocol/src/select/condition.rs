@@ -85,6 +85,7 @@ impl Comparison {
     /// Whether two values relate in this way. Two integers are compared exactly, and other numbers
     /// as floats. A number, a string and a boolean do not relate to each other at all, not even as
     /// unequal.
+    #[doc(hidden)]
     #[must_use]
     #[inline]
     pub fn holds(self, left: ValueRef<'_>, right: ValueRef<'_>) -> bool {
@@ -179,6 +180,7 @@ impl Condition {
     }
 
     /// The names of the fields that the condition tests, with repeats.
+    #[doc(hidden)]
     #[must_use]
     pub fn fields(&self) -> Vec<Bytes> {
         match self {

@@ -204,6 +204,7 @@ impl Grid {
 
     /// Splits ascending times by window. Returns the start of each window that has times, and their
     /// positions.
+    #[doc(hidden)]
     pub fn split<'a>(&'a self, times: &'a [i64]) -> impl Iterator<Item = (i64, Range<usize>)> + 'a {
         let mut row = 0;
         std::iter::from_fn(move || {

@@ -27,6 +27,7 @@ pub enum Listed {
 
 impl Listed {
     /// Calls `each` with every name that the series with this canonical key adds to the list.
+    #[doc(hidden)]
     pub fn names(&self, series: &[u8], mut each: impl FnMut(&[u8])) {
         let measurement = measurement_of(series);
         match self {

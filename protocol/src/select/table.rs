@@ -153,6 +153,7 @@ impl Table {
     }
 
     /// The approximate memory of the table, in bytes.
+    #[doc(hidden)]
     #[must_use]
     pub fn bytes(&self) -> usize {
         let pairs = |field: &FieldCells| field.sums.len() + field.selected.iter().flatten().count();
@@ -162,6 +163,7 @@ impl Table {
     }
 
     /// Whether the table has the groups and the columns that were asked for.
+    #[doc(hidden)]
     #[must_use]
     pub fn fits(&self, grouping: &Grouping) -> bool {
         let has_columns = |field: &FieldCells| {
@@ -175,6 +177,7 @@ impl Table {
     }
 
     /// Whether the cells have digests.
+    #[doc(hidden)]
     #[must_use]
     pub const fn has_digests(&self) -> bool {
         !self.digests.is_empty()
@@ -183,6 +186,7 @@ impl Table {
     /// Compares the tables of two owners, and returns the window start and group key of each cell
     /// that differs. A cell differs if its digests differ, if only one table has it, or if it has
     /// no digest.
+    #[doc(hidden)]
     #[must_use]
     pub fn differences<'a>(&'a self, other: &'a Self) -> Vec<(i64, &'a Bytes)> {
         let cells = |table: &'a Self| {
@@ -212,6 +216,7 @@ impl Table {
     }
 
     /// Empties those cells of one group whose window starts within `starts`.
+    #[doc(hidden)]
     pub fn clear(&mut self, group: &[u8], starts: &Range<i64>) {
         let Ok(at) = self.groups.binary_search_by(|(key, _)| key[..].cmp(group)) else { return };
         for cell in self.groups[at].1.clone().filter(|cell| starts.contains(&self.starts[*cell])) {

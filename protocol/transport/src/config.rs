@@ -11,9 +11,3 @@ pub use certificates::CertificatesConfig;
 #[doc(hidden)]
 pub use transport::FEW_PEERS;
 pub use transport::TransportConfig;
-
-// These are unused. They stay for programs that were written against a release.
-#[doc(hidden)]
-pub const TRANSPORT_SOURCE: &str = include_str!("config/transport.rs");
-#[doc(hidden)]
-pub const CERTIFICATES_SOURCE: &str = include_str!("config/certificates.rs");

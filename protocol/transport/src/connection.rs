@@ -33,6 +33,7 @@ use std::{
 use bytes::Bytes;
 use quinn::VarInt;
 use quorate_certs::Identity;
+use quorate_protocol::message::nature::is_credited;
 use quorate_protocol::{
     code::Close,
     frame::{Frame, MAX_PAYLOAD, Message},
@@ -56,7 +57,7 @@ use self::{dial::DialerTls, listen::StreamingCalls};
 use crate::{
     direct::{PipeByteCounts, StreamOpener},
     lane::{
-        AbandonedStage, Class, FEW_BYTES, HeldPermits, LANES, MultiplexedLane, credited,
+        AbandonedStage, Class, FEW_BYTES, HeldPermits, LANES, MultiplexedLane,
         framed::{FrameReader, FrameWriter, StreamError},
         lane_for, passes_bulk,
     },
@@ -557,7 +558,7 @@ impl Connection {
         payload: Bytes,
         deadline: Instant,
     ) -> Result<Reply<R>, RequestError> {
-        let permit = if credited(R::OP) {
+        let permit = if is_credited(R::OP) {
             self.reserve(payload.len(), deadline).await?
         } else {
             self.reserve_slot(deadline).await?

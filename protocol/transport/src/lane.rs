@@ -20,7 +20,7 @@ use std::{
 };
 
 use quorate_memory::MutexExt;
-pub use quorate_protocol::message::nature::{Class, is_credited as credited};
+pub use quorate_protocol::message::nature::Class;
 use quorate_protocol::{frame::Frame, message::Cancel};
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 

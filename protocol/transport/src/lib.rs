@@ -1,3 +1,5 @@
+//! This crate serves only Quorate's own crates, and has no stable API.
+//!
 //! The transport that clients and nodes use to call a node: QUIC connections with mutual TLS.
 //!
 //! Reading order: [`connection`] is one connection, a [`lane`] multiplexes requests on one of its
@@ -12,7 +14,7 @@
 //! metered link, [`translation`] maps addresses behind a NAT, and `local_node` reaches a node on
 //! the same host.
 //!
-//! Applications use `quorate-client`, which re-exports the modules that they need.
+//! Applications use `quorate-client`, which re-exports the settings of connections.
 
 pub mod backoff;
 pub mod certificates;

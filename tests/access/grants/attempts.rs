@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_certs::Role;
-use quorate_client::connection::Connection;
+use quorate_client::transport::connection::Connection;
 use quorate_node::session::{CHANGES, OPS, Rule, Who};
 use quorate_protocol::{
     change::{Change, NewField},

@@ -24,7 +24,7 @@ use quinn::{
     udp::{RecvMeta, Transmit},
 };
 use quorate_certs::{Credentials, SERVER_NAME, UnixTime};
-use quorate_client::{Env, config::TransportConfig, lane::framed::FrameReader};
+use quorate_client::{Env, config::TransportConfig, transport::lane::framed::FrameReader};
 use quorate_protocol::{
     code::Close,
     frame::Frame,

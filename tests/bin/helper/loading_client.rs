@@ -100,5 +100,10 @@ async fn work(client: Client, database: String, task: u64, bytes: usize, counts:
 
 fn tell(client: &Client, counts: &Counts) {
     let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
-    println!("{} {} {}", load(&counts.acked), load(&counts.failed), client.usage().budget_bytes);
+    println!(
+        "{} {} {}",
+        load(&counts.acked),
+        load(&counts.failed),
+        client.admin().usage().budget_bytes
+    );
 }

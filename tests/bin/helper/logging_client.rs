@@ -4,7 +4,7 @@
 //! `logger CONNECT CERTS SPOOL` makes successful calls of each kind on the database `db`, and then
 //! has a spooled point refused. It prints each line of the level info or above, with its level.
 
-use quorate_client::{Client, Point, Query, Spool, blocking};
+use quorate_client::{Client, Point, Query, blocking, spool::Spool};
 use quorate_influxql::InfluxQl;
 use quorate_tests::harness::{
     load::{EPOCH, batch_of, sample},

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, fs, path::Path, time::Instant};
 
-use quorate_node::shard::{Config, ShardError, ShardStore};
+use quorate_node_shard::{Config, ShardError, ShardStore};
 use quorate_protocol::id::{Sequence, ShardId};
 use quorate_tests::harness::shard::{add_batch, batch, open, open_shards, scan};
 use serde_json::{Value, json};

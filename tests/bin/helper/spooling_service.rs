@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, Pending, Point, Spool};
+use quorate_client::{Client, Point, spool::Spool, writer::Pending};
 use quorate_tests::harness::load::EPOCH;
 use tokio::time::sleep;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};

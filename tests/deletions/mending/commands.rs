@@ -3,7 +3,7 @@
 
 use std::{fs::File, io::Write, process::Stdio};
 
-use quorate_client::{Client, LineOptions};
+use quorate_client::{Client, write::LineOptions};
 use quorate_tests::harness::{
     limit::real,
     observe::export,

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use futures_util::TryStreamExt;
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
-use quorate_client::{Client, Spool};
+use quorate_client::{Client, spool::Spool};
 use quorate_influxql::{Bound, Context, Engine, Limits, parse};
-use quorate_node::{disk::MemoryDisk, executor::Executor};
+use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,

@@ -4,8 +4,10 @@
 use std::sync::Arc;
 
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
-use quorate_client::{Client, Pushed, Query, Spool, WriteOptions, admin::DeleteQuery};
-use quorate_node::{disk::MemoryDisk, executor::Executor};
+use quorate_client::{
+    Client, Query, WriteOptions, admin::DeleteQuery, spool::Spool, writer::Pushed,
+};
+use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::{real, simulated},

@@ -4,13 +4,15 @@
 use std::{sync::Arc, time::Duration};
 
 use quorate_client::{
-    Batch, Client, ClientConfig, Code, Pushed, Query, Spool, WriteOptions,
+    Batch, Client, Query, WriteOptions,
     admin::DeleteQuery,
-    error::{Certainty, RowId, WriteErrorKind},
-    line,
-    write::Step,
+    config::ClientConfig,
+    error::{Certainty, Code, RowId, WriteErrorKind},
+    spool::Spool,
+    write::{Step, line},
+    writer::Pushed,
 };
-use quorate_node::{disk::MemoryDisk, executor::Executor};
+use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
     limit::simulated,

@@ -110,14 +110,14 @@ fn the_values_of_collectd_are_split_or_joined() {
 
 #[test]
 fn a_wrong_setting_is_named_before_the_gateway_starts() {
-    let addr = "127.0.0.1:0".parse().unwrap();
+    let addr: quorate_gateway::ListenAddress = "127.0.0.1:0".parse().unwrap();
     let collectd = GatewayConfig {
-        collectd: Some(addr),
+        collectd: Some(addr.clone()),
         collectd_typesdb: "/dev/null".into(),
         ..GatewayConfig::default()
     };
     let udp = GatewayConfig {
-        udp: Some(addr),
+        udp: Some(addr.clone()),
         udp_database: Some("d".into()),
         ..GatewayConfig::default()
     };
@@ -144,7 +144,7 @@ fn a_wrong_setting_is_named_before_the_gateway_starts() {
         (collectd, "collectd_typesdb: /dev/null has no types"),
         (GatewayConfig { udp_precision: "days".into(), ..udp }, "udp_precision: "),
     ] {
-        let error = Gateway::check(addr, &config).unwrap_err().to_string();
+        let error = Gateway::check(&addr, &config).unwrap_err().to_string();
         assert!(error.contains(why), "{error}");
     }
 }

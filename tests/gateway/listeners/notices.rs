@@ -110,16 +110,16 @@ fn points_are_gathered_for_a_second_and_a_stop_writes_all_that_has_arrived() {
 }
 
 #[test]
-fn a_name_in_a_file_is_kept_and_an_ip_address_fills_the_released_field() {
+fn an_address_in_a_file_keeps_its_form() {
     let text = "udp = ':8089'\ngraphite = 'localhost:2003'\ncollectd = '0.0.0.0:25826'";
     let config: GatewayConfig = toml::from_str(text).unwrap();
-    assert_eq!(config.collectd, "0.0.0.0:25826".parse().ok());
-    let addresses = config.listener_addresses().map(|address| address.unwrap().to_string());
+    let addresses = [&config.udp, &config.graphite, &config.collectd]
+        .map(|address| address.as_ref().unwrap().to_string());
     assert_eq!(addresses, [":8089", "localhost:2003", "0.0.0.0:25826"]);
     assert_eq!(toml::Table::try_from(&config).unwrap().try_into(), Ok(config));
     let wrong = toml::from_str::<GatewayConfig>("graphite = '2003'").unwrap_err();
     assert!(wrong.message().contains(":PORT for all addresses"), "{wrong}");
     // Only loopback addresses are served without TLS, whatever their form.
-    let check = |text: &str| Gateway::check_at(&text.parse().unwrap(), &GatewayConfig::default());
+    let check = |text: &str| Gateway::check(&text.parse().unwrap(), &GatewayConfig::default());
     assert!(check("localhost:0").is_ok() && check(":0").is_err());
 }

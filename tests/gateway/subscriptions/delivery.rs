@@ -4,7 +4,7 @@
 //! Invariant: a test begins only when a first point has arrived, because a subscription begins a
 //! moment after its statement.
 
-use quorate_client::{Client, LineOptions};
+use quorate_client::{Client, write::LineOptions};
 use quorate_gateway::Gateway;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
@@ -270,7 +270,7 @@ fn a_gap_in_following_is_not_blamed_on_the_destination() {
         // The node stores and folds a batch unseen, and forgets it in a restart.
         let node = NodeId(1);
         cluster.net().partition(host(node), client_host(3));
-        wait_until("it is down", async || forwarder.up().is_empty()).await;
+        wait_until("it is down", async || forwarder.admin().connected_nodes().is_empty()).await;
         write().await.unwrap();
         cluster.node(node).fold().await;
         cluster.stop(node).await;

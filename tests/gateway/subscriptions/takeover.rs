@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use quorate_client::{Client, Event};
+use quorate_client::{Client, subscribe::Event};
 use quorate_gateway::Gateway;
 use quorate_node::config::NodeConfig;
 use quorate_protocol::id::NodeId;

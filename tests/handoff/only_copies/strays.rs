@@ -176,7 +176,7 @@ fn free_journals(cluster: &Cluster, nodes: [NodeId; 2]) {
 fn a_removed_node_stays_until_it_has_moved_its_row() {
     simulated(async {
         let (mut cluster, client, silent, others) = stray_that_cannot_move(146).await;
-        client.change(Change::Leave { node: silent }).await.unwrap();
+        client.admin().change_metadata(Change::Leave { node: silent }).await.unwrap();
         cluster.restart(silent).await;
         let left = timeout(Duration::from_secs(15), cluster.node(silent).left()).await;
         assert!(left.is_err(), "the node has left with its row");
@@ -205,7 +205,7 @@ fn a_leave_waits_until_the_node_has_moved_its_row() {
         // The operator stops the node as soon as the command has returned.
         free_journals(&cluster, others);
         wait_for("the leave", CONVERGENCE, async || {
-            client.change(leave.clone()).await.map_err(|error| error.to_string())
+            client.admin().change_metadata(leave.clone()).await.map_err(|error| error.to_string())
         })
         .await;
         cluster.stop(silent).await;

@@ -6,7 +6,7 @@
 use std::net::Ipv4Addr;
 
 use quorate_certs::{Authority, Config as CertsConfig, Credentials, Role};
-use quorate_client::{Client, ClientConfig, Env, Error};
+use quorate_client::{Client, Env, Error, config::ClientConfig};
 use quorate_protocol::id::NodeId;
 
 use super::{Cluster, World, client_host, now};

@@ -5,8 +5,8 @@
 
 use std::{fs, sync::Arc};
 
-use quorate_node::disk::{FaultDisk, Keep, MemoryDisk};
 use quorate_protocol::id::NodeId;
+use quorate_segment::disk::{FaultDisk, Keep, MemoryDisk};
 use tempfile::TempDir;
 
 use super::{Cluster, directory};

@@ -5,11 +5,9 @@
 use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
 use quorate_client::Client;
-use quorate_node::{
-    disk::{FaultDisk, Keep, MemoryDisk},
-    start::{StartError, StartMode},
-};
+use quorate_node::start::{StartError, StartMode};
 use quorate_protocol::id::NodeId;
+use quorate_segment::disk::{FaultDisk, Keep, MemoryDisk};
 use tokio::time::sleep;
 
 use super::{Cluster, DiskFault, client_host, host};
@@ -179,9 +177,15 @@ impl Cluster {
     /// The reason why the recovery was refused.
     pub async fn recover(&mut self, client: &Client) -> Result<NodeId, String> {
         const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-        let looked = client.recovery(REQUEST_TIMEOUT).await.map_err(|error| error.to_string())?.0;
+        let looked = client
+            .admin()
+            .recovery_status(REQUEST_TIMEOUT)
+            .await
+            .map_err(|error| error.to_string())?
+            .0;
         let begun = match looked.refused {
             None => client
+                .admin()
                 .recover(looked.newest, REQUEST_TIMEOUT)
                 .await
                 .map_err(|error| error.to_string())?,
@@ -193,8 +197,11 @@ impl Cluster {
         self.renew().await;
         let first = begun.newest;
         observe::wait_for("a leader without the lost nodes", observe::TIME_LIMIT, async || {
-            let status =
-                client.node_status(first, REQUEST_TIMEOUT).await.map_err(|why| why.to_string())?;
+            let status = client
+                .admin()
+                .node_status(first, REQUEST_TIMEOUT)
+                .await
+                .map_err(|why| why.to_string())?;
             if status.leader == Some(first) { Ok(first) } else { Err(format!("{status:?}")) }
         })
         .await;

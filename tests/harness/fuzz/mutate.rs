@@ -2,7 +2,7 @@
 //!
 //! Invariant: the same seed, the same bytes.
 
-use quorate_client::env::Entropy;
+use quorate_client::transport::env::Entropy;
 
 use crate::harness::seams::Seeded;
 

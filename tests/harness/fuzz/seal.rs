@@ -3,7 +3,7 @@
 //! Invariant: nothing but checksums and end marks is changed. A checksum of a segment's record that
 //! is 0 stays so, since damaged records between good ones matter too.
 
-use quorate_node::segment::{
+use quorate_segment::{
     header::{COPY, Header, LENGTH, Parsed},
     record::{self, ALIGNMENT, HEADER, MAGIC},
 };

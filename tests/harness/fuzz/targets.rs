@@ -11,14 +11,7 @@ mod payload;
 use std::{fmt::Debug, sync::LazyLock};
 
 use bytes::{Bytes, BytesMut};
-use quorate_node::{
-    config::NodeConfig,
-    disk::{Disk, DiskFile, MemoryDisk, Open},
-    segment::{
-        Found, Reader,
-        header::{Header, Parsed},
-    },
-};
+use quorate_node::config::NodeConfig;
 use quorate_protocol::{
     aggregate::FieldWindows,
     batch::{Batch, EncodedBatch, KnownSeries},
@@ -29,6 +22,11 @@ use quorate_protocol::{
     message::{self, *},
     rows::Rows,
     select::{EncodedAnswer, SeriesAnswer},
+};
+use quorate_segment::{
+    Found, Reader,
+    disk::{Disk, DiskFile, MemoryDisk, Open},
+    header::{Header, Parsed},
 };
 use tokio_util::codec::{Decoder, Encoder};
 

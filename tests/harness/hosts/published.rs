@@ -4,7 +4,7 @@
 //! Invariant: the router rewrites both the destination and the source, as a container's published
 //! port does.
 
-use quorate_client::env::Env;
+use quorate_client::transport::env::Env;
 use tokio::process::Command;
 
 use super::{CLIENT, Hosts, PORT, run, sockets};

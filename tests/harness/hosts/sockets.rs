@@ -6,7 +6,7 @@
 use std::{fs::File, io, net::SocketAddr, os::fd::AsFd, path::PathBuf, sync::Arc, thread};
 
 use quinn::Runtime;
-use quorate_client::env::{BoxFuture, Env, Sockets};
+use quorate_client::transport::env::{BoxFuture, Env, Sockets};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 struct OnHost {

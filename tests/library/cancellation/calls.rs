@@ -277,7 +277,7 @@ fn closing_that_is_cancelled_loses_no_point_and_can_be_finished() {
             GivenUp::after(polls, dice.below(2) == 0, closing.close()).await;
             assert!(closing.close().await, "{polls} polls");
             pending.await.unwrap();
-            assert_eq!(closing.usage().budget_bytes, 0);
+            assert_eq!(closing.admin().usage().budget_bytes, 0);
         }
         let stored = export(&client, "db", None).await.unwrap();
         assert_eq!(Some(stored.lines().count() as u64), points.next());

@@ -14,8 +14,8 @@ use quorate_client::{
     write::LineOptions,
 };
 use quorate_influxql::{Engine, InfluxQl, Limits, Memory};
-use quorate_node::disk::Keep;
 use quorate_protocol::id::NodeId;
+use quorate_segment::disk::Keep;
 use quorate_tests::harness::{
     cluster::{Cluster, host},
     dice::Dice,
@@ -74,7 +74,8 @@ impl Read {
                 let groups = &map.databases[0].policies[0].groups;
                 let group =
                     groups.iter().find(|group| group.start <= EPOCH && EPOCH < group.end).unwrap();
-                let rows = client.stored_rows(group.shards[0].id, i64::MIN..i64::MAX)?;
+                let rows =
+                    client.stored_rows(group.shards[0].id, i64::MIN..i64::MAX, Level::Quorum)?;
                 return Ok(Self::Stored(Box::new(rows)));
             }
             Kind::Columns => {

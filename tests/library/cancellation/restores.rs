@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::{Level, Point, WriteOptions, error::Code};
-use quorate_node::disk::Keep;
 use quorate_protocol::{definition::Edit, id::NodeId};
+use quorate_segment::disk::Keep;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     dice::Dice,
@@ -68,8 +68,8 @@ fn a_restore_whose_steps_are_cancelled_and_made_again_ends_with_one_whole_copy()
             let convert = async || admin.convert_shard(old, ONE, TIME_LIMIT).await;
             persist(&client, &dice, "a conversion", convert).await.unwrap();
 
-            let begin = async || admin.begin_restore(&metadata, source, "copy", 7).await;
-            let restores = [persist(&client, &dice, "the beginning", begin).await.unwrap()];
+            let begin = async || admin.begin_restores(&metadata, &[(source, "copy", 7)]).await;
+            let restores = persist(&client, &dice, "the beginning", begin).await.unwrap();
             let finished = restores[0].shards[0];
             let hot = restores[0].shards[1];
 
@@ -87,7 +87,7 @@ fn a_restore_whose_steps_are_cancelled_and_made_again_ends_with_one_whole_copy()
                 assert_eq!(error.code(), Code::AlreadyExists, "{error}");
             }
 
-            let mut stored = client.stored_rows(new, i64::MIN..i64::MAX).unwrap();
+            let mut stored = client.stored_rows(new, i64::MIN..i64::MAX, Level::Quorum).unwrap();
             let mut entries: Vec<(Bytes, Bytes)> = Vec::new();
             while let Some((key, rows)) = stored.next().await.unwrap() {
                 let mut block = Vec::new();

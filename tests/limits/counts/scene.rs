@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
-use quorate_client::{Client, Env, Error, LineOptions, admin::DeleteQuery};
+use quorate_client::{Client, Env, Error, admin::DeleteQuery, write::LineOptions};
 use quorate_protocol::{
     change::Change, definition::Definition, id::NodeId, map::NotWhole, message::MetaExport,
     restore::Metadata,

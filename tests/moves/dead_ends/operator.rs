@@ -8,7 +8,7 @@ use std::{num::NonZeroU64, path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, Transfer, backup};
 use quorate_certs::{Existing, Role, UnixTime};
-use quorate_client::{Client, Env, Level, Point, WriteError, WriteOptions, admin::MovePlan};
+use quorate_client::{Client, Env, Level, Point, WriteOptions, admin::MovePlan, error::WriteError};
 use quorate_protocol::{id::NodeId, restore::Unfinished};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use quorate_client::{
-    RepairRange, WriteOptions,
-    admin::{DeleteQuery, PolicyOptions},
+    WriteOptions,
+    admin::{DeleteQuery, PolicyOptions, RepairRange},
 };
 use quorate_protocol::{
     change::Change,
@@ -226,7 +226,11 @@ impl Scene {
             .filter(|shard| !map.is_enough(shard, &shard.owners));
         for shard in lost {
             wait_for("an accepted loss", CONVERGENCE, async || {
-                let done = self.client.repair(shard.id, shard.owners[0], accept, |_| {}).await;
+                let done = self
+                    .client
+                    .admin()
+                    .repair_shard(shard.id, shard.owners[0], accept, |_| {})
+                    .await;
                 done.map(drop).map_err(|error| error.to_string())
             })
             .await;

@@ -6,7 +6,9 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use quorate_client::{Client, Env, WriteOptions, connection::Connection, error::Certainty};
+use quorate_client::{
+    Client, Env, WriteOptions, error::Certainty, transport::connection::Connection,
+};
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, Version},

@@ -5,8 +5,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use quorate_client::{Client, ClientBuilder, Env, Point, Spool, Writer};
-use quorate_node::{
+use quorate_client::{Client, ClientBuilder, Env, Point, Writer, spool::Spool};
+use quorate_segment::{
     disk::{Keep, MemoryDisk},
     executor::Executor,
 };

@@ -6,7 +6,7 @@
 
 use std::{net::Ipv4Addr, time::Duration};
 
-use quorate_client::{Client, ClientBuilder, ClientConfig, WriteOptions};
+use quorate_client::{Client, ClientBuilder, WriteOptions, config::ClientConfig};
 use quorate_protocol::{id::NodeId, point::Point};
 use quorate_tests::harness::{
     cluster::client_host,

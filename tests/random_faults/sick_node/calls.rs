@@ -7,7 +7,7 @@ use std::{fmt, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_certs::Credentials;
-use quorate_client::{Client, Env, LineOptions};
+use quorate_client::{Client, Env, write::LineOptions};
 use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_protocol::{
     definition::{Edit, PasswordHash},

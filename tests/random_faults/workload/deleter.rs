@@ -13,9 +13,10 @@ use std::{
 };
 
 use quorate_client::{
-    Batch, Client, Code, Error, Point, Query, Value,
+    Batch, Client, Error, Point, Query,
     admin::DeleteQuery,
-    error::{Certainty, FailedRows},
+    error::{Certainty, Code, FailedRows},
+    write::Value,
 };
 use quorate_memory::MutexExt;
 use quorate_tests::harness::{dice::Dice, load::EPOCH, observe::export_query};

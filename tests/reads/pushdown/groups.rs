@@ -12,8 +12,8 @@ use futures_util::{
     future::{BoxFuture, join, join_all},
 };
 use quorate_client::{
-    Batch, Client, ClusterMap, Level, Point, Query,
-    admin::DeleteQuery,
+    Batch, Client, Level, Point, Query,
+    admin::{ClusterMap, DeleteQuery},
     read::{Grid, Grouping, Listed, Reduced, Rows, SeriesWindows},
 };
 use quorate_influxql::{

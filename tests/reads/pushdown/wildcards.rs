@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture};
 use quorate_client::{
-    Batch, Client, ClusterMap, Level, Query,
+    Batch, Client, Level, Query,
+    admin::ClusterMap,
     read::{Grid, Grouping, Listed, Reduced, Rows, SeriesWindows},
 };
 use quorate_influxql::{

@@ -102,7 +102,11 @@ fn a_follower_asks_for_names_or_bodies_from_any_place_until_its_shard_is_gone() 
         assert!(lengths[..2] == [0, 0] && lengths[2] > 2_000, "{lengths:?}");
 
         // When the shard is deleted, the node says so and ends the stream.
-        client.change(Change::DropDatabase { name: "db".to_owned() }).await.unwrap();
+        client
+            .admin()
+            .change_metadata(Change::DropDatabase { name: "db".to_owned() })
+            .await
+            .unwrap();
         assert_eq!(answer(&mut new).await.0.ended, Some(Code::ShardGone));
         match timeout(TIME_LIMIT, new.next()).await.unwrap() {
             Err(RequestError::Failure(failure)) => assert_eq!(failure.code, Code::ShardGone),

@@ -52,7 +52,7 @@ fn two_thousand_subscriptions_take_no_places_of_requests() {
         for subscription in &mut subscriptions {
             has_a_batch(subscription).await;
         }
-        for held in client.usage().peers.iter().map(|peer| peer.connection.unwrap()) {
+        for held in client.admin().usage().peers.iter().map(|peer| peer.connection.unwrap()) {
             assert!(held.streams <= 1 && held.places < 10, "{held:?}");
         }
 
@@ -83,7 +83,7 @@ fn after_catching_up_every_acknowledged_batch_is_there() {
         for node in cluster.ids() {
             cluster.isolate(node);
         }
-        wait_until("an interruption", async || reader.up().is_empty()).await;
+        wait_until("an interruption", async || reader.admin().connected_nodes().is_empty()).await;
         assert!(subscription.catch_up(TIME_LIMIT).await.is_err());
         assert!(subscription.interruption().is_some());
         cluster.net().heal_all();

@@ -27,7 +27,7 @@ fn other_crate() {
 
 async fn write_and_read(when: &str) -> Result<(), Box<dyn Error>> {
     let client = Client::from_env().await?;
-    client.create_database("ring").await?;
+    client.admin().create_database("ring").await?;
     let mut batch = Batch::new();
     let point = Point::builder("choice").tag("when", when).field("made", true);
     batch.push(&point.at_time(SystemTime::now())?);

@@ -286,7 +286,7 @@ impl ShardCopy<'_> {
         mut position: u64,
     ) -> Result<Option<RowsFileEntry>, Error> {
         let shard = self.shard;
-        let mut rows = self.run.client.stored_rows_at(shard, times, level)?.in_bundles();
+        let mut rows = self.run.client.stored_rows(shard, times, level)?.in_bundles();
         let mut file = RowsFile {
             draft: self.target.directory.run(BackupDirectory::draft).await?,
             encoder: RowsFileEncoder::new(grid),

@@ -7,7 +7,7 @@
 
 use std::{borrow::Cow, fmt::Display, net::SocketAddr};
 
-use quorate_client::ClusterMap;
+use quorate_client::admin::ClusterMap;
 use quorate_influxql::{
     Command, Statement,
     ast::{Action, Manage},

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::{HeaderMap, header::AUTHORIZATION};
-use quorate_client::{TokenHash, token_hash};
+use quorate_client::admin::{TokenHash, token_hash};
 
 use crate::http::parameters::RequestParameters;
 

@@ -25,7 +25,10 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::BoxFuture};
-use quorate_client::{Client, TokenHash, token_hash};
+use quorate_client::{
+    Client,
+    admin::{TokenHash, token_hash},
+};
 use quorate_memory::MutexExt;
 use quorate_protocol::id::MetaIndex;
 use tokio::{

@@ -6,7 +6,7 @@ use hyper::{
     StatusCode,
     header::{AUTHORIZATION, HOST, HeaderName, HeaderValue},
 };
-use quorate_client::{Database, DatabaseId, TokenNews, token_hash};
+use quorate_client::admin::{Database, DatabaseId, TokenNews, token_hash};
 use quorate_protocol::id::{MetaIndex, PolicyId};
 
 use super::*;

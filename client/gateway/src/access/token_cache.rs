@@ -14,7 +14,10 @@
 
 use std::{collections::HashMap, mem::replace, sync::Arc, time::Duration};
 
-use quorate_client::{Client, Token, TokenHash, TokenNews, admin::Definitions};
+use quorate_client::{
+    Client,
+    admin::{Definitions, Token, TokenHash, TokenNews},
+};
 use quorate_protocol::id::MetaIndex;
 use tokio::{
     sync::watch,

@@ -41,6 +41,7 @@ impl GatewayConfig {
     }
 
     /// The most memory that each part of a gateway with these settings takes.
+    #[doc(hidden)]
     #[must_use]
     pub fn memory_parts(&self) -> Vec<Part> {
         let part = |name, bytes| Part { name, bytes };

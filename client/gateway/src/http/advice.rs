@@ -63,7 +63,7 @@ fn advice_text(advice: &Advice) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::{Code, Error, protocol::id::ShardId};
+    use quorate_client::{Error, error::Code, protocol::id::ShardId};
 
     use super::*;
 

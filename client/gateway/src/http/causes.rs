@@ -5,7 +5,7 @@
 //! fixed list, so that they can label a metric.
 
 use hyper::StatusCode;
-use quorate_client::Code;
+use quorate_client::error::Code;
 
 /// The most characters of a reason that are kept.
 const MAX_REASON_CHARS: usize = 700;

@@ -6,7 +6,7 @@
 //! of a client library did.
 
 use hyper::StatusCode;
-use quorate_client::{Code, Error};
+use quorate_client::{Error, error::Code};
 use quorate_influxql::Error as QueryError;
 
 use super::{

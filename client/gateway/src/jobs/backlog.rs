@@ -14,7 +14,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use quorate_client::ClusterMap;
+use quorate_client::admin::ClusterMap;
 use quorate_influxql::{
     Error,
     continuous::{Computer, Executor, Outcome, Query, left_alone},

@@ -26,8 +26,8 @@ use std::{
 };
 
 use quorate_client::{
-    Client, ClusterMap,
-    admin::Definitions,
+    Client,
+    admin::{ClusterMap, Definitions},
     subscribe::{Group, StoredBatch, SubscribeOptions},
 };
 use quorate_memory::MutexExt;

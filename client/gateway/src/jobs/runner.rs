@@ -11,7 +11,10 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use quorate_client::{Client, ClusterMap, admin::Definitions};
+use quorate_client::{
+    Client,
+    admin::{ClusterMap, Definitions},
+};
 use quorate_influxql::continuous::{Computer, Query, Relations};
 use quorate_protocol::{
     definition::{Checkpoint, ContinuousQuery, Progress, Runs},

@@ -17,7 +17,11 @@ use std::{
 };
 
 use futures_util::StreamExt;
-use quorate_client::{Change, Client, Code, admin::Definitions};
+use quorate_client::{
+    Client,
+    admin::{Change, Definitions},
+    error::Code,
+};
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     definition::{Checkpoint, Progress, Runs},
@@ -292,7 +296,7 @@ impl TurnClient {
         let answers: Vec<_> = self
             .client
             .admin()
-            .keep_turn_with(self.id, (progress, handovers), POLL_INTERVAL)
+            .keep_turn(self.id, progress, handovers, POLL_INTERVAL)
             .collect()
             .await;
         let all =

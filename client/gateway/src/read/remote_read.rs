@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use hyper::header::{CONTENT_ENCODING, HeaderValue, USER_AGENT};
 use prost::Message;
-use quorate_client::Access;
+use quorate_client::admin::Access;
 use quorate_influxql::{
     Error, Governor, Held, Limit,
     source::{Items, Source},

@@ -173,8 +173,8 @@ async fn read(
         return Err(HttpRefusal::too_large("the query or its parameters have more than 1 MiB"));
     }
     let parsed = match permission::check_long(caller) {
-        Ok(()) => engine.parse_commands(query, values).await,
-        Err(refusal) => engine.parse_short_commands(query, values).transpose().ok_or(refusal)?,
+        Ok(()) => engine.parse(query, values).await,
+        Err(refusal) => engine.parse_short(query, values).transpose().ok_or(refusal)?,
     };
     parsed.map_err(|error| HttpRefusal::of_query(&error))
 }
@@ -182,7 +182,7 @@ async fn read(
 #[cfg(test)]
 mod tests {
     use hyper::StatusCode;
-    use quorate_client::ClusterMap;
+    use quorate_client::admin::ClusterMap;
     use quorate_influxql::{Limits, Memory};
     use quorate_protocol::{grant::Access, token::Token};
     use tokio::sync::watch;

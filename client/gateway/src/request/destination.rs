@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 
 use hyper::HeaderMap;
-use quorate_client::{Access, Level};
+use quorate_client::{Level, admin::Access};
 
 use crate::{
     access::CallerIdentity,

@@ -4,10 +4,10 @@
 use std::collections::HashMap;
 
 use quorate_client::{
-    ClusterMap, Code, Point,
-    error::{Certainty, Explanation},
-    protocol::map::Schema,
-    protocol::{point::key::SeriesName, schema::FieldType},
+    Point,
+    admin::ClusterMap,
+    error::{Certainty, Code, Explanation},
+    protocol::{map::Schema, point::key::SeriesName, schema::FieldType},
     write::TypeConflict,
 };
 
@@ -293,7 +293,7 @@ impl RejectedPoints {
 
     /// Adds the points that the client has dropped because they are older than their policy's
     /// retention.
-    pub(crate) fn add_dropped(&mut self, dropped: Option<quorate_client::receipt::Dropped>) {
+    pub(crate) fn add_dropped(&mut self, dropped: Option<quorate_client::write::Dropped>) {
         let Some(dropped) = dropped else { return };
         self.add_old(dropped.min_time);
         self.old_is_early &= dropped.max_time.abs() < WRONG_UNIT_BEFORE_NS;

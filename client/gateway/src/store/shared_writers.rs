@@ -5,7 +5,11 @@
 
 use std::{collections::HashMap, pin::pin, sync::Mutex, time::Duration};
 
-use quorate_client::{Batch, Client, Point, Pushed, Writer, WriterConfig, error::Certainty};
+use quorate_client::{
+    Batch, Client, Point, Writer,
+    error::Certainty,
+    writer::{Pushed, WriterConfig},
+};
 use quorate_memory::MutexExt;
 use tokio::time::{Instant, sleep_until, timeout_at};
 

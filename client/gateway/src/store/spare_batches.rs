@@ -170,7 +170,7 @@ impl Drop for BatchLoan {
 mod tests {
     use std::ops::Range;
 
-    use quorate_client::line::{Options, parse_into};
+    use quorate_client::write::line::{Options, parse_into};
 
     use super::*;
 

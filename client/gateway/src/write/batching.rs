@@ -4,7 +4,7 @@
 //! long name a million times with a one-byte reference. Under a small memory budget batches are
 //! smaller, so that one takes about a quarter of the budget at most.
 
-use quorate_client::{Batch, Version};
+use quorate_client::{Batch, write::Version};
 
 use crate::{
     encoding::protobuf::MalformedBody,

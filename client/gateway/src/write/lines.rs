@@ -8,11 +8,11 @@ use std::borrow::Cow;
 
 use quorate_client::{
     Batch, Point,
-    line::{self, LineError, Options, Portion, Precision, Reason},
     protocol::{
         point::key::SeriesName,
         text::{clean, counted, is_clean},
     },
+    write::line::{self, LineError, Options, Portion, Precision, Reason},
 };
 
 use super::{
@@ -155,7 +155,7 @@ fn accepts_partial(parameters: &RequestParameters) -> Result<bool, HttpRefusal> 
 }
 
 pub(crate) fn now() -> i64 {
-    quorate_client::unix_ns(std::time::SystemTime::now())
+    quorate_client::write::unix_ns(std::time::SystemTime::now())
 }
 
 /// How a text is read.

@@ -12,7 +12,7 @@
 
 use bytes::Bytes;
 use hyper::{HeaderMap, header::CONTENT_TYPE};
-use quorate_client::Access;
+use quorate_client::admin::Access;
 use quorate_protocol::map::Schema;
 
 use super::{

@@ -18,7 +18,11 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesOrdered};
-use quorate_client::{Batch, Code, Sent, Version, error::Certainty};
+use quorate_client::{
+    Batch,
+    error::{Certainty, Code},
+    write::{Sent, Version},
+};
 use tokio::{task::yield_now, time::Instant};
 
 use super::batching::{BatchIntake, BatchLimits, BatchSource};

@@ -16,7 +16,7 @@ use hyper::{
     HeaderMap,
     header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue},
 };
-use quorate_client::Access;
+use quorate_client::admin::Access;
 use tokio::time::Instant;
 
 use super::{

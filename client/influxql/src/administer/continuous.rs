@@ -6,7 +6,10 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use quorate_client::{Client, PolicySpec, admin::Policy};
+use quorate_client::{
+    Client,
+    admin::{Policy, PolicySpec},
+};
 use quorate_protocol::{boxed, change::Change, definition::Edit, id::Version, map::ClusterMap};
 
 use super::{edit_definitions, stale_flags};

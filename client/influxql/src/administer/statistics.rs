@@ -53,6 +53,7 @@ impl Engine {
     ///
     /// # Cancel safety
     /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
     #[boxed]
     pub async fn statistics(&self) -> Result<Vec<Statistic>, Error> {
         let client = self.cluster()?;

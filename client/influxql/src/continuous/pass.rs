@@ -28,7 +28,10 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use quorate_client::{Batch, Client, ClusterMap, Point, admin::Definitions};
+use quorate_client::{
+    Batch, Client, Point,
+    admin::{ClusterMap, Definitions},
+};
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     boxed,

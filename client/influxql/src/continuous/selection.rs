@@ -9,7 +9,6 @@ use quorate_protocol::{
     select::{Condition, Matcher},
 };
 
-use super::Query;
 use crate::error::Error;
 
 /// Selects series and fields among the results of a query. The default selects all.
@@ -21,46 +20,6 @@ pub struct Selection {
     pub tags: Vec<TagMatch>,
     /// The fields of the results. An empty list selects all.
     pub fields: Vec<String>,
-}
-
-impl Selection {
-    /// Carries a selection from one query, `feeder`, to a query that reads its results, `follower`.
-    /// Returns the results of `follower` that can depend on the selected results of `feeder`, or
-    /// `None` if it reads none of them.
-    #[must_use]
-    pub fn passed_on(&self, feeder: &Query, follower: &Query) -> Option<Self> {
-        let (database, policy) = feeder.target();
-        let mut measurements = self.measurements.clone();
-        measurements.retain(|name| follower.reads((database, policy), name, None));
-        if !feeder.feeds(follower) || (measurements.is_empty() && !self.measurements.is_empty()) {
-            return None;
-        }
-
-        // Only `INTO :MEASUREMENT` keeps the names of the selected measurements.
-        if follower.measurement.is_some() {
-            measurements.clear();
-        }
-        let mut tags = self.tags.clone();
-        tags.retain(|tag| follower.keeps_tag(&tag.key));
-        Some(Self { measurements, tags, fields: Vec::new() })
-    }
-
-    /// Returns a selection that includes both `self` and `other`.
-    #[must_use]
-    pub fn widened(mut self, other: Self) -> Self {
-        if self.measurements.is_empty() || other.measurements.is_empty() {
-            self.measurements.clear();
-        } else {
-            self.measurements.extend(other.measurements);
-            self.measurements.sort();
-            self.measurements.dedup();
-        }
-        self.tags.retain(|tag| other.tags.contains(tag));
-        if self.fields != other.fields {
-            self.fields.clear();
-        }
-        self
-    }
 }
 
 /// A compiled [`Selection`].

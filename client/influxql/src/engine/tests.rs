@@ -20,7 +20,7 @@ async fn failure(engine: &Engine, text: &str, parameters: &str) -> Error {
     let context = Context { database: Some("db".into()), ..Context::default() };
     let answered = async {
         let (statements, _held) = engine.parse(text, parameters).await?;
-        engine.run(&statements[0], &context).try_collect::<Vec<_>>().await
+        engine.execute(&statements[0], &context).try_collect::<Vec<_>>().await
     };
     answered.await.map(drop).unwrap_err()
 }
@@ -60,7 +60,10 @@ async fn a_chain_keeps_about_the_memory_of_its_text() {
     assert!(engine.parse_short(&text, "null").unwrap().is_none());
     let (statements, held) = engine.parse(&text, "null").await.unwrap();
     assert!((text.len() / 2..2 * text.len()).contains(&held.bytes()), "{}", held.bytes());
-    assert_eq!(parse(&statements[0].to_string(), &Bound::default()).unwrap(), statements);
+    assert_eq!(
+        crate::parse_commands(&statements[0].to_string(), &Bound::default()).unwrap(),
+        statements
+    );
 }
 
 #[tokio::test]

@@ -33,7 +33,8 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::{
-    ClusterMap, Query,
+    Query,
+    admin::ClusterMap,
     read::{Condition, Grid, Reduced, Rows, Selector},
 };
 use quorate_protocol::{id::FieldId, map::Group, schema::FieldType};

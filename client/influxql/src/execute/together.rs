@@ -25,7 +25,8 @@ use std::{
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use quorate_client::{
-    ClusterMap, Query,
+    Query,
+    admin::ClusterMap,
     read::{Grid, Listed, Partial, Reduced, Rows, SeriesWindows},
 };
 use quorate_protocol::{

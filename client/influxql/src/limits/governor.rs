@@ -80,12 +80,6 @@ impl Governor {
         &self.0.scheduler
     }
 
-    /// The earlier name of [`Self::scheduler`].
-    #[must_use]
-    pub fn turns(&self) -> &Scheduler {
-        self.scheduler()
-    }
-
     /// Returns a budget for the memory that a request holds outside its queries, such as its
     /// statements or its encoded answer. It has the limit of one query, and counts towards the
     /// total. Small amounts fit even while large queries wait.

@@ -45,9 +45,6 @@ pub(super) const SLOT_LEASE: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug)]
 pub struct Scheduler(Arc<CpuSemaphores>);
 
-/// The earlier name of [`Scheduler`].
-pub type Turns = Scheduler;
-
 /// The three semaphores, in the order of the table in the module's header.
 #[derive(Debug)]
 struct CpuSemaphores {

@@ -8,7 +8,10 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, PolicyOptions, admin::Policy};
+use quorate_client::{
+    Client,
+    admin::{Policy, PolicyOptions},
+};
 
 use super::{INFLUXDB_MIN_DURATION, fresh_map, settings, spec};
 use crate::{

@@ -4,7 +4,7 @@
 //! Invariant: the warning depends on the policy's actual settings, so a statement that has matched
 //! an existing policy with three copies gets none.
 
-use quorate_client::ClusterMap;
+use quorate_client::admin::ClusterMap;
 use quorate_protocol::shell;
 
 use super::settings;

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use chrono_tz::Tz;
-use quorate_client::PolicyOptions;
+use quorate_client::admin::PolicyOptions;
 
 pub(crate) use super::pattern::Pattern;
 
@@ -356,7 +356,7 @@ pub enum Operator {
 
 impl Operator {
     /// Whether the operator compares its sides, and does not compute with them.
-    pub const fn compares(self) -> bool {
+    pub(crate) const fn compares(self) -> bool {
         use Operator::*;
         matches!(self, Equal | NotEqual | Less | AtMost | Greater | AtLeast | Matches | MatchesNot)
     }

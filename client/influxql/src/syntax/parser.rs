@@ -62,19 +62,7 @@ pub(crate) enum MinuteRetentions {
 /// for the values that its parameters insert, or 64 MiB for its compiled regular expressions. A
 /// retention under an hour is refused in the unit `m`, because `12m` may be meant as months.
 pub fn parse(text: &str, bound: &Bound) -> Result<Vec<Statement>, ParseError> {
-    parse_measured(text, bound).map(|(statements, _)| statements)
-}
-
-/// Like [`parse`], and also returns the bytes that the compiled regular expressions take. A server
-/// calls [`Engine::parse`](crate::Engine::parse) instead, which counts all memory before it is
-/// taken.
-///
-/// # Errors
-/// As [`parse`].
-pub fn parse_measured(text: &str, bound: &Bound) -> Result<(Vec<Statement>, usize), ParseError> {
-    let mut meter = ParseCostMeter::default();
-    let commands = StatementParser::new(text, bound, &mut meter).query()?;
-    Ok((statements_of(commands), meter.patterns))
+    parse_commands(text, bound).map(statements_of)
 }
 
 /// Like [`parse`], and also reads the statements about the cluster, such as
@@ -98,9 +86,9 @@ pub fn parse_with_minutes(text: &str, bound: &Bound) -> Result<Vec<Command>, Par
     parser.query()
 }
 
-/// Converts commands to statements, for programs that were written before [`Command`] existed.
-/// Those check no rights for statements about the cluster, so such statements become unsupported.
-pub(crate) fn statements_of(commands: Vec<Command>) -> Vec<Statement> {
+/// Converts commands to statements. A caller of [`parse`] checks no rights for statements about
+/// the cluster, so those become unsupported.
+fn statements_of(commands: Vec<Command>) -> Vec<Statement> {
     let statement = |command| match command {
         Command::Statement(statement) => statement,
         Command::Admin(Admin::Show(List::Users)) => Statement::ShowUsers,
@@ -171,7 +159,7 @@ pub(crate) fn parse_counted(
 }
 
 /// The state of the parser, with one token of look-ahead.
-struct StatementParser<'a, 'h> {
+pub(super) struct StatementParser<'a, 'h> {
     lexer: Lexer<'a>,
     /// The first token that has not been consumed. It is already charged to the meter.
     next: QueryToken<'a>,
@@ -194,7 +182,7 @@ struct StatementParser<'a, 'h> {
 }
 
 impl<'a, 'h> StatementParser<'a, 'h> {
-    fn new(text: &'a str, bound: &'a Bound, meter: &'a mut ParseCostMeter<'h>) -> Self {
+    pub(super) fn new(text: &'a str, bound: &'a Bound, meter: &'a mut ParseCostMeter<'h>) -> Self {
         let next = QueryToken {
             kind: TokenKind::End,
             text: "".into(),
@@ -219,7 +207,7 @@ impl<'a, 'h> StatementParser<'a, 'h> {
         parser
     }
 
-    fn query(mut self) -> ParseResult<Vec<Command>> {
+    pub(super) fn query(mut self) -> ParseResult<Vec<Command>> {
         let statements = self.statements();
         self.limit_error.map_or(statements, Err)
     }

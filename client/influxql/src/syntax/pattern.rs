@@ -264,6 +264,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::syntax::parser::StatementParser;
 
     #[test]
     fn expressions_mean_what_they_mean_in_go() {
@@ -326,11 +327,15 @@ mod tests {
 
     #[test]
     fn expressions_share_a_budget() {
-        let measured = |text: &str| crate::parse_measured(text, &crate::Bound::default());
+        let compiled_bytes = |text: &str| {
+            let mut meter = ParseCostMeter::default();
+            StatementParser::new(text, &crate::Bound::default(), &mut meter).query().unwrap();
+            meter.patterns
+        };
         let one = Pattern::new("a").unwrap().bytes();
-        assert_eq!(measured("SELECT /a/ FROM /b/").unwrap().1, 2 * one);
+        assert_eq!(compiled_bytes("SELECT /a/ FROM /b/"), 2 * one);
         let many = format!("SELECT {} FROM m", ["/a/"; 2_000].join(", "));
-        assert!(measured(&many).unwrap().1 < 16 << 20);
+        assert!(compiled_bytes(&many) < 16 << 20);
         for text in ["((a{100}){100}){100}".to_owned(), r"\pL".repeat(1_000)] {
             let mut held = crate::Governor::new(crate::Limits::default()).budget().hold();
             let error = Pattern::within(&text, &mut ParseCostMeter::new(&mut held, 0, 1 << 20))

@@ -6,7 +6,7 @@
 
 use std::fmt::{self, Display, Formatter};
 
-use quorate_client::PolicyOptions;
+use quorate_client::admin::PolicyOptions;
 
 use super::{
     additions::{CASE, CallClauses},

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures_util::future::try_join_all;
-use quorate_client::{Bytes, ClusterMap, WriteOptions};
+use quorate_client::{Bytes, WriteOptions, admin::ClusterMap};
 use quorate_influxql::continuous::{PRUNED_TAG, Place, Query};
 use quorate_protocol::{id::Version, point::Value, schema::FieldType};
 

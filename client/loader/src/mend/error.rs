@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use quorate_client::{Advice, WriteError};
+use quorate_client::{Advice, error::WriteError};
 
 /// Why a mend does not begin or has stopped, and how to go on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

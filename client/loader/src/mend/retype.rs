@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use quorate_client::WriteError;
+use quorate_client::error::WriteError;
 use quorate_protocol::{code::Code, id::FieldId, map::Field, schema::FieldType};
 use tokio::time::{Instant, sleep_until};
 

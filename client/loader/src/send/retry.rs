@@ -12,7 +12,10 @@ use std::{
 };
 
 use quorate_client::{
-    Client, Env, Receipt, WriteError, WriteOptions, backoff::Backoff, error::Blocked,
+    Client, Env, WriteOptions,
+    error::{Blocked, WriteError},
+    transport::backoff::Backoff,
+    write::Receipt,
 };
 use quorate_memory::MutexExt;
 use quorate_protocol::{batch::Batch, code::Class};

@@ -22,7 +22,6 @@ use tokio::{
 
 use super::refused::RefusedSpoolPoints;
 use crate::{
-    backoff::Backoff,
     config::WriteOptions,
     core::ClientCore,
     error::{FailedRows, RowId, WriteError},
@@ -30,6 +29,7 @@ use crate::{
     spool::{catalog::StoredEntry, is_permanent_refusal, store::SpoolStore},
     write::{route::RowSelection, selection, target::TargetDatabase},
 };
+use quorate_transport::backoff::Backoff;
 
 /// Delay before the first retry. It doubles with each failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);

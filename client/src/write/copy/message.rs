@@ -20,12 +20,14 @@ use tokio::time::Instant;
 
 use super::{FullNode, HintPlacement, PiggybackedHint};
 use crate::{
-    connection::{NotSent, RequestError},
     core::ClientCore,
     error::{Advice, Explanation},
     history::Step,
-    pool::PeerHandle,
     write::part::{OutgoingPart, WriteRequirements},
+};
+use quorate_transport::{
+    connection::{NotSent, RequestError},
+    pool::PeerHandle,
 };
 
 /// Timeout for one node to store a repair mark.

@@ -1,3 +1,5 @@
+//! This crate serves only Quorate's own crates, and has no stable API.
+//!
 //! Installs the global allocator of the command `quorate` in every program that links this crate.
 //!
 //! The functions that each allocation calls are compiled in the crate that names the allocator.

@@ -67,7 +67,7 @@ impl Fail {
     /// Like [`Self::advise`], for a command that has no `--consistency`, and that says itself how
     /// to try again.
     #[must_use]
-    pub fn advise_on_cluster(self, mut advice: Vec<Advice>) -> Self {
+    pub(crate) fn advise_on_cluster(self, mut advice: Vec<Advice>) -> Self {
         advice.retain(|advice| {
             !matches!(advice, Advice::ReadOneReplica | Advice::LowerConsistency | Advice::TryAgain)
         });

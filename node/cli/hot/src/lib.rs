@@ -1,8 +1,9 @@
+//! This crate serves only Quorate's own crates, and has no stable API.
+//!
 //! The parts of the command `quorate` that must be fast: its allocator, its log and metrics, the
 //! output of rows, and the loads of `quorate bench` and `quorate demo`.
 //!
-//! A release build optimises this crate, but not the command. This crate serves only the command,
-//! and may change in any version.
+//! A release build optimises this crate, but not the command.
 //!
 //! Invariant: an entry point that works for each point, row or request is neither generic nor
 //! `async`, because such a function is compiled in the crate that calls it. It returns a boxed

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quorate_client::RowStream;
+use quorate_client::read::RowStream;
 use quorate_protocol::{batch::Column, point::text};
 
 use super::{fail::Fail, fields::FieldNames};

@@ -12,7 +12,10 @@ mod series_table;
 pub mod zone;
 
 use futures_util::future::LocalBoxFuture;
-use quorate_client::{Client, Query, RowStream, WindowStream};
+use quorate_client::{
+    Client, Query,
+    read::{RowStream, WindowStream},
+};
 
 use self::{aggregate::Aggregate, format::Formatter};
 use crate::{

@@ -11,7 +11,7 @@ use std::{
 };
 
 use super::samples::Samples;
-use quorate_node::disk::{Disk, DiskFile, Open, SystemDisk};
+use quorate_segment::disk::{Disk, DiskFile, Open, SystemDisk};
 
 /// A file begins anew when it is this large: as large as a segment of the journal.
 const FILE_BYTES: u64 = 64 << 20;

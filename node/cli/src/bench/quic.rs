@@ -14,7 +14,7 @@ use quorate_certs::{
     Authority, Config, Credentials, Existing, IssueError, Role, SERVER_NAME, UnixTime,
 };
 use quorate_cli_base::bench::flow;
-use quorate_client::{Env, config::TransportConfig, connection::client_config};
+use quorate_client::{Env, config::TransportConfig, transport::connection::client_config};
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},

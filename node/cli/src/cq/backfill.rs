@@ -10,7 +10,10 @@ use std::{env, fs, ops::Range, path::PathBuf, sync::Mutex, time::Duration};
 use clap::{Args, builder::NonEmptyStringValueParser};
 use futures_util::StreamExt;
 use indicatif::ProgressBar;
-use quorate_client::{Client, ClusterMap, admin::Definitions};
+use quorate_client::{
+    Client,
+    admin::{ClusterMap, Definitions},
+};
 use quorate_influxql::continuous::{Outcome, Overwrite, Query, Selection, find};
 use quorate_loader::mend::{self, Advice, Choices, Job, Mend, Overwritten, Roots};
 use quorate_memory::MutexExt;

@@ -48,7 +48,7 @@ pub(super) async fn run(
 ) -> Result<(), Fail> {
     let client = connect(cluster, "admin", env).await?;
     let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let gateway = Gateway::start(client.clone(), listen, GatewayConfig::default()).await;
+    let gateway = Gateway::start(client.clone(), listen.into(), GatewayConfig::default()).await;
     let gateway = gateway.map_err(Fail::failed)?;
     let serve = async {
         print_page_address(

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, Env, Receipt, WriteError, WriteOptions};
+use quorate_client::{Client, Env, WriteOptions, error::WriteError, write::Receipt};
 use quorate_protocol::batch::Batch;
 use tokio::{
     task::JoinSet,

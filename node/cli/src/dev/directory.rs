@@ -18,7 +18,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_node::disk::{self, SystemDisk};
+use quorate_segment::disk::{self, SystemDisk};
 use rustix::{
     fs::{FlockOperation, fcntl_lock},
     io::Errno,

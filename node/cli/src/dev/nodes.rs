@@ -11,10 +11,8 @@ use std::{
     time::Duration,
 };
 
-use quorate_node::{
-    disk::SystemDisk,
-    tools::{CLUSTER_FILE, DataDir, DataError},
-};
+use quorate_node::tools::{CLUSTER_FILE, DataDir, DataError};
+use quorate_segment::disk::SystemDisk;
 use tokio::time::{Instant, sleep};
 
 use super::{POLL_INTERVAL, directory::DevDir};

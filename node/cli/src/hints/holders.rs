@@ -13,7 +13,9 @@ use quorate_protocol::{
 use quorate_status::Survey;
 
 use crate::{export::node_id, fail::Fail};
-use quorate_node::{disk::SystemDisk, handoff::Stopped, tools::DataDir};
+use quorate_node::tools::DataDir;
+use quorate_node_base::handoff::Stopped;
+use quorate_segment::disk::SystemDisk;
 
 /// Timeout for one node to retry or drop its hints.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(3600);

@@ -17,7 +17,7 @@ use crate::{
     table::{Table, bytes},
     time::format_time,
 };
-use quorate_node::handoff::MarkReason;
+use quorate_node_base::handoff::MarkReason;
 
 const ABOUT: &str = "\
 A repair mark says that a replica may lack points of a shard between two times. A mark is set when a hint

@@ -1,7 +1,7 @@
 //! `quorate hints retry`: puts quarantined hints back into their queue.
 
 use clap::Args;
-use quorate_client::{Client, Code, Env};
+use quorate_client::{Client, Env, error::Code};
 use quorate_protocol::{message::HintAction, shell};
 use serde_json::json;
 

@@ -21,7 +21,7 @@ use crate::{
     tell,
     time::format_time,
 };
-use quorate_node::handoff::Terminal;
+use quorate_node_base::handoff::Terminal;
 
 const ABOUT: &str = "\
 Examples:

@@ -12,7 +12,11 @@ use quorate_certs::{
     authority::DEFAULT_CLUSTER,
     files::{CA_CERT, CA_KEY},
 };
-use quorate_client::{Access, Client, Code, Env, TokenRights};
+use quorate_client::{
+    Client, Env,
+    admin::{Access, TokenRights},
+    error::Code,
+};
 use quorate_protocol::name;
 use serde_json::json;
 

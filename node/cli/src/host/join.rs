@@ -15,7 +15,7 @@ use std::{
 
 use clap::Args;
 use quorate_certs::{Credentials, Invitation, IssueError};
-use quorate_client::{Client, ClientConfig, Env};
+use quorate_client::{Client, Env, config::ClientConfig};
 use quorate_node::{NodeConfig, start::StandIn};
 use tokio::time::timeout;
 

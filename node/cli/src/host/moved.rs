@@ -17,11 +17,9 @@ use std::{
 };
 
 pub(super) use quorate_node::tools::is_same_file as is_same;
-use quorate_node::{
-    disk,
-    tools::{CLUSTER_FILE, copies, shared_store},
-};
+use quorate_node::tools::{CLUSTER_FILE, copies, shared_store};
 use quorate_protocol::shell;
+use quorate_segment::disk;
 use serde_json::json;
 use toml::de::DeTable;
 

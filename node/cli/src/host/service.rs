@@ -16,7 +16,7 @@ use std::{
 use quorate_certs::files::CA_CERT;
 use quorate_client::Client;
 use quorate_gateway::ListenAddress;
-use quorate_node::disk;
+use quorate_segment::disk;
 use quorate_status::Survey;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -13,7 +13,7 @@ use std::{
 };
 
 use documented::{Documented, DocumentedFields};
-use quorate_client::{Client, ClientConfig};
+use quorate_client::{Client, config::ClientConfig};
 use quorate_gateway::{Gateway, GatewayConfig, GatewayError, ListenAddress};
 use quorate_node::Node;
 use quorate_protocol::message::Notice;
@@ -47,21 +47,21 @@ impl HostedGatewayConfig {
     /// Checks the gateway's settings before the node starts.
     pub(super) fn check(&self) -> Result<(), Fail> {
         let Some(addr) = &self.gateway else { return Ok(()) };
-        Gateway::check_at(addr, &self.gateway_settings).map_err(refused)
+        Gateway::check(addr, &self.gateway_settings).map_err(refused)
     }
 
     /// Checks that the gateway's ports are free, so that a node does not join its cluster and then
     /// exit because of a port.
     pub(super) fn try_port(&self) -> Result<(), Fail> {
         let Some(http) = &self.gateway else { return Ok(()) };
-        let [udp, graphite, collectd] = self.gateway_settings.listener_addresses();
+        let GatewayConfig { udp, graphite, collectd, .. } = &self.gateway_settings;
         let taken = |addr| move |source| refused(GatewayError::Bind { addr, source });
         for address in graphite.iter().chain([http]) {
             for addr in address.resolve().map_err(refused)? {
                 TcpListener::bind(addr).map_err(taken(addr))?;
             }
         }
-        for address in [udp, graphite, collectd].iter().flatten() {
+        for address in [udp, graphite, collectd].into_iter().flatten() {
             for addr in address.resolve().map_err(refused)? {
                 UdpSocket::bind(addr).map_err(taken(addr))?;
             }
@@ -102,7 +102,7 @@ impl HostedGatewayConfig {
         node.host_gateway(move |id| watched.admin().peer(id));
         let ranking = client.clone();
         node.report_slow_nodes(move || ranking.admin().slow_nodes());
-        let gateway = Gateway::start_at(client, addr, config).await.map_err(refused)?;
+        let gateway = Gateway::start(client, addr.clone(), config).await.map_err(refused)?;
         let view = node.view();
         gateway.report_host(move || view.withdrawn_for());
         Ok(Some(gateway))

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_client::{Client, ClusterMap};
+use quorate_client::{Client, admin::ClusterMap};
 use quorate_influxql::{Name, keywords};
 use rustyline::{
     Context, Helper, completion::Completer, highlight::Highlighter, hint::Hinter,

@@ -3,7 +3,7 @@
 //! Invariant: a printed condition selects the same series when a shell passes it back.
 
 use bytes::Bytes;
-use quorate_client::query::pattern::compile;
+use quorate_protocol::pattern::compile;
 use quorate_protocol::{message::TagMatch, shell};
 
 /// Reads `K=V`, `K=A|B` or `K=~RE`. A backslash before `|` makes it part of the value.

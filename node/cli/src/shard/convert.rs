@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{Client, Env, Error, admin::Conversion, error::Code};
-use quorate_node::shard::FORMAT;
+use quorate_node_shard::FORMAT;
 use quorate_protocol::id::{NodeId, ShardId};
 use serde_json::{Value, json};
 use tokio::{task::JoinSet, time::sleep};

@@ -7,7 +7,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
-use quorate_client::{BucketDigest, Client, DigestRange, Env, Error};
+use quorate_client::{
+    Client, Env, Error,
+    admin::{BucketDigest, DigestRange},
+};
 use quorate_protocol::{
     id::{NodeId, PolicyId, ShardId, Version},
     map::ClusterMap,

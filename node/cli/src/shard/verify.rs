@@ -26,11 +26,9 @@ use crate::{
     table::{bytes, grouped},
     verify_report::VerifyReporter,
 };
-use quorate_node::{
-    disk::SystemDisk,
-    shard::verify_dir,
-    tools::{DataDir, verified},
-};
+use quorate_node::tools::{DataDir, verified};
+use quorate_node_shard::verify_dir;
+use quorate_segment::disk::SystemDisk;
 
 /// Timeout for one node to check one shard.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(3600);

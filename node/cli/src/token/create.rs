@@ -9,7 +9,11 @@ use std::{
 };
 
 use clap::{Args, ValueEnum};
-use quorate_client::{Access, Client, Code, Env, Error, TokenRights, token_hash};
+use quorate_client::{
+    Client, Env, Error,
+    admin::{Access, TokenRights, token_hash},
+    error::Code,
+};
 use quorate_protocol::{change::Change, text};
 use serde_json::json;
 

@@ -1,7 +1,10 @@
 //! `quorate token ls`: lists tokens and their rights.
 
 use clap::Args;
-use quorate_client::{ClusterMap, Env, Token};
+use quorate_client::{
+    Env,
+    admin::{ClusterMap, Token},
+};
 use serde_json::{Value, json};
 
 use super::LIST_TIMEOUT;
@@ -102,7 +105,7 @@ fn describe(map: &ClusterMap, token: &Token) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::{Access, DatabaseId};
+    use quorate_client::admin::{Access, DatabaseId};
 
     use super::*;
 

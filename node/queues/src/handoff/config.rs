@@ -57,7 +57,7 @@ impl Default for HandoffConfig {
 impl HandoffConfig {
     /// The age at which a hint is given up.
     #[must_use]
-    pub fn max_age(&self) -> Duration {
+    pub(crate) fn max_age(&self) -> Duration {
         Duration::from_secs(self.max_age_seconds)
     }
 }

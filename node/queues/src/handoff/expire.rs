@@ -37,27 +37,13 @@ pub struct Expiry {
 
 impl Handoff {
     /// Gives up every hint older than the age limit and removes the files of empty queues.
-    /// `range_of` tells the first and last point time of a batch; `None` marks all times.
+    /// `range_of` tells the first and last point time of a batch; `None` marks all times. A hint
+    /// expires only if `repairable` says that its target could get its points from another owner.
     ///
     /// # Errors
     /// The first failure; hints whose end is not recorded yet stay pending and are tried again next
     /// time.
     pub async fn expire(
-        &self,
-        now_ns: u64,
-        marks: &Marks,
-        range_of: impl Fn(&[u8]) -> Option<(i64, i64)>,
-    ) -> Result<Expiry, HandoffError> {
-        self.expire_repairable(now_ns, &|_, _| true, marks, range_of).await
-    }
-
-    /// As [`Self::expire`], but a hint expires only if `repairable` says that its target could get
-    /// its points from another owner.
-    ///
-    /// # Errors
-    /// As [`Self::expire`].
-    #[doc(hidden)]
-    pub async fn expire_repairable(
         &self,
         now_ns: u64,
         repairable: &(dyn Fn(NodeId, &HintRecord) -> bool + Sync),

@@ -210,7 +210,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::{disk::MemoryDisk, executor::Executor, handoff::HandoffConfig};
+    use crate::{disk::MemoryDisk, executor::Executor, handoff::HandoffConfig, losses::Losses};
     use quorate_protocol::id::Sequence;
 
     const TARGET: NodeId = NodeId(3);
@@ -218,7 +218,9 @@ mod tests {
     fn open(disk: &MemoryDisk) -> Handoff {
         let config = HandoffConfig { segment_bytes: 1 << 10, ..HandoffConfig::default() };
         let disk = Arc::new(disk.clone());
-        Handoff::open(config, "/handoff".into(), 7, disk, Executor::Inline).unwrap().0
+        Handoff::open(config, "/handoff".into(), 7, disk, Executor::Inline, Losses::default())
+            .unwrap()
+            .0
     }
 
     async fn fill(handoff: &Handoff, hints: u64) {

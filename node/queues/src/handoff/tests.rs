@@ -31,7 +31,8 @@ fn config() -> HandoffConfig {
 }
 
 fn open_with(disk: Arc<dyn Disk>, config: HandoffConfig) -> (Handoff, OpenReport) {
-    Handoff::open(config, PathBuf::from("/handoff"), 5, disk, Executor::Inline).unwrap()
+    Handoff::open(config, PathBuf::from("/handoff"), 5, disk, Executor::Inline, Losses::default())
+        .unwrap()
 }
 
 fn open(disk: &MemoryDisk) -> Handoff {
@@ -215,8 +216,11 @@ async fn expired_hints_leave_marks_and_the_queue_goes_on() {
     handoff.append(TARGET, ShardId(3), batch(3), true, 3 * SECOND).await.unwrap();
     fill(&handoff, 4..=5).await;
 
-    assert_eq!(handoff.expire(age + SECOND, &marks, range).await.unwrap(), Expiry::default());
-    let expiry = handoff.expire(age + 4 * SECOND + 1, &marks, range).await.unwrap();
+    assert_eq!(
+        handoff.expire(age + SECOND, &|_, _| true, &marks, range).await.unwrap(),
+        Expiry::default()
+    );
+    let expiry = handoff.expire(age + 4 * SECOND + 1, &|_, _| true, &marks, range).await.unwrap();
     assert_eq!(expiry, Expiry { expired: 3, quarantined: 1, renewed: 0 });
     let mark = marks.list()[1];
     let shards = marks.list().len();
@@ -228,7 +232,7 @@ async fn expired_hints_leave_marks_and_the_queue_goes_on() {
     assert_eq!((kept[0].sequence, &kept[0].bytes), (Sequence(3), &batch(3)));
     assert_eq!(kept[0].reason, Terminal::Quarantined(QuarantineReason::TooOld));
 
-    assert_eq!(handoff.expire(u64::MAX, &marks, range).await.unwrap().expired, 1);
+    assert_eq!(handoff.expire(u64::MAX, &|_, _| true, &marks, range).await.unwrap().expired, 1);
     assert!(segments(&disk).is_empty(), "the files of an empty queue remain");
 
     // Purge, then append: the next hints are neither lost nor misnumbered.
@@ -248,7 +252,7 @@ async fn expiry_leaves_hints_in_flight_alone() {
     let marks = Marks::open("/handoff/marks".into(), 1, shared, Executor::Inline).unwrap();
     fill(&handoff, 1..=10).await;
     assert_eq!(handoff.peek(TARGET, 3, usize::MAX).await.unwrap().len(), 3);
-    let expiry = handoff.expire(u64::MAX, &marks, |_| None).await.unwrap();
+    let expiry = handoff.expire(u64::MAX, &|_, _| true, &marks, |_| None).await.unwrap();
     assert_eq!(expiry.expired, 7);
     deliver(&handoff, &[1, 2, 3]).await;
     assert_eq!((stats(&handoff).delivered, stats(&handoff).expired), (3, 7));
@@ -324,7 +328,8 @@ async fn concurrent_hints_on_a_real_disk_are_drained_beside_appends() {
     let config = HandoffConfig { segment_bytes: 8192, ..HandoffConfig::default() };
     let opened = || {
         let disk = Arc::clone(&disk);
-        Handoff::open(config.clone(), path.clone(), 1, disk, Executor::Thread).unwrap()
+        Handoff::open(config.clone(), path.clone(), 1, disk, Executor::Thread, Losses::default())
+            .unwrap()
     };
     let handoff = Arc::new(opened().0);
 

@@ -52,6 +52,7 @@ fn try_open(disk: Arc<dyn Disk>, home: JournalHome) -> Result<Opened, JournalOpe
     let (journal, recovery) = Journal::open(
         config(),
         home,
+        None,
         disk,
         Executor::Inline,
         Arc::clone(&sink) as Arc<dyn Sink>,
@@ -398,7 +399,7 @@ async fn a_record_larger_than_a_segment_gets_its_own() {
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
     let sink: Arc<dyn Sink> = Arc::new(Seen::default());
     let (journal, _) =
-        Journal::open(config, home(), disk, Executor::Inline, sink, &mut |_| {}).unwrap();
+        Journal::open(config, home(), None, disk, Executor::Inline, sink, &mut |_| {}).unwrap();
     let error = journal.append(ShardId(0), large).await.unwrap_err();
     assert!(matches!(error, JournalError::TooLarge { bytes: 5000, limit: 100 }));
 }
@@ -461,7 +462,7 @@ async fn concurrent_appends_on_a_real_disk_share_syncs_and_reach_the_sink_in_ord
     let opened = |sink: &Arc<Seen>, records: &mut Vec<Committed>| {
         let sink: Arc<dyn Sink> = Arc::<Seen>::clone(sink);
         let disk = Arc::clone(&disk);
-        Journal::open(config(), home.clone(), disk, Executor::Thread, sink, &mut |record| {
+        Journal::open(config(), home.clone(), None, disk, Executor::Thread, sink, &mut |record| {
             records.push(record);
         })
         .unwrap()

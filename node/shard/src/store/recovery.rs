@@ -87,31 +87,12 @@ impl ShardStore {
     /// A shard has a newer format, or the directory cannot be listed. Other trouble is no error: a
     /// damaged shard is poisoned, and a shard that cannot be opened now is tried again later.
     pub fn open(config: Config, dir: &Path, executor: Executor) -> Result<Self, ShardError> {
-        Self::open_keyed(config, dir, executor, 0)
+        Self::open_probed(config, dir, executor, Arc::new(NoProbe))
     }
 
-    /// Like [`Self::open`], with a secret random `key` for the hashes by which series are found in
-    /// memory. An attacker who knew the key could choose tags that make two series collide.
-    ///
-    /// # Errors
-    /// As [`Self::open`].
-    pub fn open_keyed(
-        config: Config,
-        dir: &Path,
-        executor: Executor,
-        key: u64,
-    ) -> Result<Self, ShardError> {
-        Self::open_as(
-            config,
-            StoreDirectories { dir, marker_directory: dir },
-            executor,
-            DiskWatch::default(),
-            Arc::new(NoProbe),
-            key,
-        )
-    }
-
-    /// Like [`Self::open_keyed`], with the [`markers`] in the separate directory `names`.
+    /// Like [`Self::open`], with the [`markers`] in the separate directory `names`. `key` is a
+    /// secret random number for the hashes by which series are found in memory. An attacker who
+    /// knew it could choose tags that make two series collide.
     pub fn open_named(
         config: Config,
         [dir, names]: [&Path; 2],

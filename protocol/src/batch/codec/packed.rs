@@ -152,7 +152,7 @@ const fn packed_len(count: usize, width: u8) -> usize {
 
 /// The fewest bytes that `count` numbers can take.
 #[must_use]
-pub const fn least_len(count: usize) -> usize {
+pub(crate) const fn least_len(count: usize) -> usize {
     count.div_ceil(CHUNK_LEN) * 2
 }
 

@@ -126,7 +126,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Fails if too few bytes are left for that many items.
     #[inline]
-    pub fn count_check(&self, count: usize, per: usize) -> Result<usize, DecodeError> {
+    pub(crate) fn count_check(&self, count: usize, per: usize) -> Result<usize, DecodeError> {
         let least = count.checked_mul(per).ok_or(DecodeError::Truncated)?;
         if least > self.remaining() { Err(DecodeError::Truncated) } else { Ok(count) }
     }

@@ -272,7 +272,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        batch::{Batch, Column, DecodedKeys, PartHeader, Selection, encode_part},
+        batch::{Batch, Column, PartHeader, Selection, encode_part},
         id::FieldId,
         point::Point,
     };
@@ -305,18 +305,19 @@ mod tests {
             from in -9_i64..900,
         ) {
             let part = part(&rows, has_gaps);
-            let whole = part.decode_listed(&mut DecodedKeys::default()).unwrap().remove(1);
+            let whole = part.decode().unwrap().measurements.remove(1);
+            let counts: Vec<_> = whole.series.iter().map(|series| series.rows.len()).collect();
             let measurement = EncodedMeasurement::new(Bytes::copy_from_slice(part.block(b"m").unwrap())).unwrap();
-            prop_assert_eq!(measurement.times().unwrap(), (whole.counts.clone(), whole.times.clone()));
+            prop_assert_eq!(measurement.times().unwrap(), (counts.clone(), whole.times.clone()));
             let mut values: Vec<_> = hosts.iter().map(|host| format!(r"h\ {host}").into_bytes()).collect();
             values.sort();
-            let is_wanted = |at: &usize| values.iter().any(|value| whole.series.keys[*at].0.ends_with(value));
-            let positions: Vec<_> = (0..whole.counts.len()).filter(is_wanted).collect();
+            let is_wanted = |at: &usize| values.iter().any(|value| whole.series[*at].key.ends_with(value));
+            let positions: Vec<_> = (0..counts.len()).filter(is_wanted).collect();
             prop_assert_eq!(&measurement.having(b"host", &values).unwrap(), &positions);
             prop_assert!(measurement.having(b"zone", &values).unwrap().is_empty());
-            let keys: Vec<_> = positions.iter().map(|at| whole.series.keys[*at].0.to_vec()).collect();
+            let keys: Vec<_> = positions.iter().map(|at| whole.series[*at].key.to_vec()).collect();
             prop_assert_eq!(measurement.keys(&positions).unwrap(), keys);
-            let end = |count: usize| whole.counts[..count].iter().sum::<usize>();
+            let end = |count: usize| counts[..count].iter().sum::<usize>();
             let before = |at: usize, time| end(at) + (end(at)..end(at + 1)).filter(|row| whole.times[*row] < time).count();
             let rows: Vec<_> = positions.iter().map(|at| before(*at, from)..before(*at, 100_000)).collect();
             let excerpt = measurement.excerpt(&positions, &(from..100_000)).unwrap();

@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::{
-    DecodedKeys, EncodedBatch, Samples, SeriesList, SeriesTags,
+    EncodedBatch, Samples, SeriesTags,
     known::SeriesSection,
     measurement::{self, DecodeBudget, DecodedTimes, MeasurementExtent},
 };
@@ -23,7 +23,7 @@ use crate::{
 
 /// One measurement of a part, without its values.
 #[derive(Clone, Debug)]
-pub struct LazyMeasurement<S = SeriesList> {
+pub struct LazyMeasurement<S> {
     /// The series, each once, in row order.
     pub series: S,
     /// How many rows each series has.
@@ -129,21 +129,8 @@ impl EncodedColumn {
 }
 
 impl EncodedBatch {
-    /// Decodes all measurements, except for their values. The part is verified as by
-    /// [`Self::decode`].
-    ///
-    /// # Errors
-    /// The part breaks a rule of the format.
-    pub fn decode_lazily(
-        &self,
-        keys: &mut DecodedKeys,
-    ) -> Result<Vec<LazyMeasurement>, DecodeError> {
-        self.walk(|block, budget| read(&self.bytes, block, budget, keys))
-    }
-
-    /// Returns the part's measurements with only their times decoded. Unlike in
-    /// [`Self::decode_lazily`], the series stay encoded and unchecked. This suits a caller that may
-    /// have decoded the same list of series before.
+    /// Returns the part's measurements with only their times decoded. The series stay encoded and
+    /// unchecked, which suits a caller that may have decoded the same list of series before.
     ///
     /// # Errors
     /// The part breaks a rule of the format.
@@ -183,48 +170,6 @@ impl EncodedBatch {
         })?;
         Ok((measurements, samples))
     }
-}
-
-/// The former name of [`LazyMeasurement`], kept for compatibility.
-#[doc(hidden)]
-pub type Outline<S = SeriesList> = LazyMeasurement<S>;
-
-/// The former names of these methods, kept for compatibility.
-#[doc(hidden)]
-impl EncodedBatch {
-    pub fn outlines(&self, keys: &mut DecodedKeys) -> Result<Vec<Outline>, DecodeError> {
-        self.decode_lazily(keys)
-    }
-
-    pub fn encoded_outlines(&self) -> Result<Vec<Outline<EncodedSeries<'_>>>, DecodeError> {
-        self.decode_times()
-    }
-
-    pub fn outline(
-        &self,
-        name: &[u8],
-        keys: &mut DecodedKeys,
-    ) -> Result<Option<Outline>, DecodeError> {
-        self.measurement_names()?;
-        let budget = &mut DecodeBudget::new(self.header.rows as usize);
-        self.block(name).map(|block| Ok(read(&self.bytes, block, budget, keys)?.0)).transpose()
-    }
-}
-
-/// Reads one measurement. `block` is a slice of `part`.
-fn read<'a>(
-    part: &Bytes,
-    block: &'a [u8],
-    budget: &mut DecodeBudget,
-    keys: &mut DecodedKeys,
-) -> Result<(LazyMeasurement, MeasurementExtent<'a>), DecodeError> {
-    let mut reader = Reader::new(block);
-    let (name, count) = measurement::begin(&mut reader, budget)?;
-    let series = keys.read(block, &mut reader, name, count, budget)?;
-    let times = DecodedTimes::decode(&mut reader, count, budget)?;
-    let extent = MeasurementExtent { name, rows: times.times.len(), range: times.range };
-    let columns = measurement::column_count(&mut reader, extent.rows, budget)?;
-    Ok((read_columns(part, reader, columns, series, times)?, extent))
 }
 
 /// Reads the `count` columns that end a measurement. `reader` reads a slice of `part`.
@@ -278,31 +223,29 @@ mod tests {
     #[test]
     fn measurements_have_what_decoding_gives_and_refuse_what_it_refuses() {
         let whole = part();
-        let keys = &mut DecodedKeys::default();
         for changed in HEADER_LEN..=whole.len() {
             let mut bytes = whole.to_vec();
             bytes.iter_mut().skip(changed).take(1).for_each(|byte| *byte ^= 1);
             let part = EncodedBatch::parse_verified(bytes.into()).unwrap();
-            let decoded = part.decode_listed(keys);
-            let measurements = part.decode_lazily(keys);
-            assert_eq!(decoded.is_ok(), measurements.is_ok(), "byte {changed}");
+            let decoded = part.decode().map(|decoded| decoded.measurements);
             let lazy = part.decode_times();
-            let lazy = lazy
+            let is_accepted = lazy
+                .as_ref()
                 .is_ok_and(|all| all.iter().all(|measurement| measurement.series.decode().is_ok()));
-            assert_eq!(decoded.is_ok(), lazy, "byte {changed}");
+            assert_eq!(decoded.is_ok(), is_accepted, "byte {changed}");
             assert!(decoded.is_ok() || changed < whole.len());
-            for (decoded, all) in
-                decoded.into_iter().flatten().zip(measurements.into_iter().flatten())
-            {
-                let one = part.outline(&decoded.escaped_name, keys).unwrap().unwrap();
-                for LazyMeasurement { series, counts, times, columns } in [all, one] {
-                    let columns: Vec<_> =
-                        columns.iter().map(|column| column.decode().unwrap()).collect();
-                    assert_eq!((&series.keys, &counts), (&decoded.series.keys, &decoded.counts));
-                    assert_eq!((&times, &columns), (&decoded.times, &decoded.columns));
-                }
+
+            for (decoded, lazy) in decoded.into_iter().flatten().zip(lazy.into_iter().flatten()) {
+                let keys: Vec<_> =
+                    decoded.series.iter().map(|series| (series.key.clone(), series.hash)).collect();
+                let counts: Vec<_> =
+                    decoded.series.iter().map(|series| series.rows.len()).collect();
+                assert_eq!((lazy.series.decode().unwrap().keys(), lazy.counts), (keys, counts));
+
+                let columns: Vec<_> =
+                    lazy.columns.iter().map(|column| column.decode().unwrap()).collect();
+                assert_eq!((lazy.times, columns), (decoded.times, decoded.columns));
             }
         }
-        assert!(EncodedBatch::parse(whole).unwrap().outline(b"a", keys).unwrap().is_none());
     }
 }

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{DecodedKeys, ListedMeasurement};
+use super::{DecodedMeasurement, DecodedSeries, SeriesTags};
 use crate::{
     batch::{
         Column, DecodeError, MAX_CELLS, MAX_KEY_BYTES,
@@ -53,17 +53,27 @@ pub(super) fn decode<'a>(
     part: &Bytes,
     block: &'a [u8],
     budget: &mut DecodeBudget,
-    known: &mut DecodedKeys,
-) -> Result<(ListedMeasurement, MeasurementExtent<'a>), DecodeError> {
+) -> Result<(DecodedMeasurement, MeasurementExtent<'a>), DecodeError> {
     let mut reader = Reader::new(block);
     let (escaped, series) = begin(&mut reader, budget)?;
-    let keys = known.read(block, &mut reader, escaped, series, budget)?;
+    let keys = SeriesTags::decode(&mut reader, escaped, series, budget)?.keys();
     let DecodedTimes { counts, times, range } = DecodedTimes::decode(&mut reader, series, budget)?;
     let columns = columns(part, &mut reader, times.len(), budget)?;
     reader.finish()?;
+
+    let mut end = 0_u32;
+    let with_rows = |((key, hash), count): ((Bytes, u64), usize)| {
+        // The cast is lossless, because a part has fewer than 2^32 rows.
+        let rows = end..end + count as u32;
+        end = rows.end;
+        DecodedSeries { key, hash, rows }
+    };
+    let series = keys.into_iter().zip(counts).map(with_rows).collect();
+
     let extent = MeasurementExtent { name: escaped, rows: times.len(), range };
     let escaped_name = part.slice_ref(escaped);
-    Ok((ListedMeasurement { escaped_name, series: keys, counts, times, columns }, extent))
+    let name = key::unescape_measurement(escaped).into();
+    Ok((DecodedMeasurement { name, escaped_name, series, times, columns }, extent))
 }
 
 /// Reads the start of a measurement: its escaped name and its number of series.

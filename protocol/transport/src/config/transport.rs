@@ -178,6 +178,7 @@ impl Default for TransportConfig {
     }
 }
 
+#[doc(hidden)]
 impl TransportConfig {
     /// The same settings, with extreme values replaced by ones that mean the same and are safe to
     /// compute with.
@@ -211,7 +212,7 @@ impl TransportConfig {
     /// Number of streams for requests: half of the stream windows that fit into `receive_budget`.
     /// The other half is for answers that have no end.
     #[must_use]
-    pub fn max_streams(&self) -> u32 {
+    pub(crate) fn max_streams(&self) -> u32 {
         (self.receive_budget / self.stream_window.max(MIN_STREAM_WINDOW) / 2).max(MIN_STREAMS)
     }
 

@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use quorate_protocol::message::nature::is_credited;
 use quorate_protocol::{
     boxed,
     frame::{Frame, MAX_PAYLOAD, Message, flags},
@@ -28,7 +29,7 @@ use tokio::{
 
 use super::{Connection, ConnectionState, Lost, NotSent, Reply, RequestError, reply};
 use crate::lane::{
-    Class, credited,
+    Class,
     framed::{FrameReader, FrameWriter, StreamError},
 };
 
@@ -90,7 +91,7 @@ impl Connection {
         frames: Vec<Frame>,
         deadline: Instant,
     ) -> Result<UntypedReplyStream, RequestError> {
-        if credited(op) {
+        if is_credited(op) {
             return Err(RequestError::NotSent(NotSent::Invalid(
                 "a request that needs flow-control credit must be sent with `request`".into(),
             )));

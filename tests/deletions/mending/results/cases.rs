@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, time::Duration};
 
-use quorate_client::LineOptions;
+use quorate_client::write::LineOptions;
 use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_influxql::continuous::Overwrite;
 use quorate_loader::mend::{Choices, Job, Mend, OnConflict};

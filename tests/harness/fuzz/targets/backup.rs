@@ -4,7 +4,7 @@
 use std::{fs, sync::LazyLock};
 
 use quorate_backup::fuzzing;
-use quorate_node::shard::{self, verify_dir};
+use quorate_node_shard::verify_dir;
 use quorate_protocol::rows::Rows;
 
 use super::MIB;
@@ -122,5 +122,5 @@ fn blocks() -> Vec<Vec<u8>> {
 }
 
 fn block(input: &[u8]) {
-    assert_ne!(shard::fuzzing::block(&seal::sealed(input, 0)), Some(0));
+    assert_ne!(quorate_node_shard::fuzzing::block(&seal::sealed(input, 0)), Some(0));
 }

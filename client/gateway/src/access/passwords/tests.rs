@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use quorate_client::Token;
+use quorate_client::admin::Token;
 use tokio::time::sleep;
 
 use super::*;

@@ -14,7 +14,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use quorate_client::{ClusterMap, subscribe::Position};
+use quorate_client::{admin::ClusterMap, subscribe::Position};
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     definition::Subscription,

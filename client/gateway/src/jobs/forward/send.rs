@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use hyper::StatusCode;
-use quorate_client::backoff::Backoff;
+use quorate_client::transport::backoff::Backoff;
 use quorate_influxql::admin::without_login;
 use tokio::{
     sync::Semaphore,

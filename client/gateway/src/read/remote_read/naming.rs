@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::FieldType;
+use quorate_client::read::FieldType;
 use quorate_influxql::{
     Budget, Error, Held,
     annotations::{START, bits_owner, is_otlp_number},

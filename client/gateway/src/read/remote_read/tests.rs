@@ -5,7 +5,7 @@
 
 use futures_util::FutureExt;
 use proptest::prelude::*;
-use quorate_client::{Batch, FieldType, Level};
+use quorate_client::{Batch, Level, read::FieldType};
 use quorate_influxql::{Limits, Memory};
 use quorate_protocol::{
     line::{self, Options},

@@ -8,10 +8,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use quorate_client::{
-    FieldType,
-    read::{Column, Rows, ValueRef},
-};
+use quorate_client::read::{Column, FieldType, Rows, ValueRef};
 use quorate_protocol::map::{Field, Measurement};
 
 use super::{message::PromSample, totals::DeltaSample};

@@ -10,7 +10,7 @@
 //!   such statements by POST.
 
 use hyper::{HeaderMap, Method};
-use quorate_client::ClusterMap;
+use quorate_client::admin::ClusterMap;
 use quorate_influxql::{
     Command, Need, Role, Statement,
     admin::Admin,

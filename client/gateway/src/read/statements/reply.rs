@@ -22,7 +22,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
-use quorate_client::{Advice, ClusterMap, Level};
+use quorate_client::{Advice, Level, admin::ClusterMap};
 use quorate_influxql::{
     Budget, Chunks, Command, Context, Engine, Held,
     admin::{Admin, List, UserAction},

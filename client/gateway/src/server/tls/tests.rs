@@ -3,9 +3,9 @@
 use std::{fs, net::UdpSocket, path::PathBuf};
 
 use quorate_client::{
-    Client, Role,
+    Client,
     certs::{
-        Authority, Config, Existing, UnixTime,
+        Authority, Config, Existing, Role, UnixTime,
         files::{CA_CERT, LEAF_CERT, LEAF_KEY},
         foreign,
     },
@@ -289,7 +289,7 @@ async fn a_new_certificate_counts_for_new_connections_and_closes_none() {
     ping(&mut before).await;
 
     fixture.renew();
-    gateway.look_at_certificates();
+    gateway.reload_certificates();
     let changed = async {
         while presented(&fixture.connect(gateway.addr()).await) == presented(&before) {
             sleep(Duration::from_millis(10)).await;
@@ -339,7 +339,7 @@ async fn a_request_without_tls_is_told_what_is_wrong_and_may_come_again() {
 #[test]
 fn other_machines_are_served_without_tls_only_if_that_was_asked_for() {
     let fixture = Fixture::new();
-    let check = |addr: &str, config: &GatewayConfig| Gateway::check(addr.parse().unwrap(), config);
+    let check = |addr: &str, config: &GatewayConfig| Gateway::check(&addr.parse().unwrap(), config);
     let secured = GatewayConfig { tls_cert: Some(fixture.file("")), ..GatewayConfig::default() };
     let plain = GatewayConfig { plain: true, ..GatewayConfig::default() };
     let default = GatewayConfig::default();

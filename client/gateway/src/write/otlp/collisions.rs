@@ -11,7 +11,7 @@
 
 use std::cmp::Reverse;
 
-use quorate_client::Value;
+use quorate_client::write::Value;
 
 use super::{
     point::DataPoint,

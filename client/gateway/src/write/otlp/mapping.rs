@@ -8,7 +8,7 @@
 //! infinity, so their bits go into an integer field, as in remote write. Exemplars are not stored:
 //! each would be a series of its own.
 
-use quorate_client::{Batch, FieldType, Value};
+use quorate_client::{Batch, read::FieldType, write::Value};
 use quorate_protocol::map::Schema;
 use quorate_protocol::{
     batch::{MeasurementBuilder, RowRef},

@@ -4,7 +4,7 @@
 //! field that exists keeps its type. Invariant: a number is stored exactly or refused; it is never
 //! rounded.
 
-use quorate_client::{FieldType, Value};
+use quorate_client::{read::FieldType, write::Value};
 
 /// A number that its field cannot hold.
 #[derive(Debug, PartialEq, thiserror::Error)]

@@ -4,7 +4,7 @@
 //! Invariant: buckets are bounded, because each becomes a field of its measurement, and a field is
 //! much larger than the 16 bytes of its bucket.
 
-use quorate_client::Value;
+use quorate_client::write::Value;
 
 use super::{
     exponential,

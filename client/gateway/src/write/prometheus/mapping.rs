@@ -9,7 +9,7 @@
 //! Invariant: every sample of a request is in a batch, or refused with a reason. The labels of a
 //! series are read once at most, however many samples it has.
 
-use quorate_client::{Batch, FieldType};
+use quorate_client::{Batch, read::FieldType};
 use quorate_protocol::{
     batch::MeasurementBuilder,
     point::{PointError, check_key_len},

@@ -11,8 +11,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_client::{
-    Batch, Client, Code, Level, WriteOptions,
-    error::RowId,
+    Batch, Client, Level, WriteOptions,
+    error::{Code, RowId},
     read::{Reduced, Rows, SeriesWindows},
     write::TypeConflict,
 };

@@ -109,7 +109,10 @@ async fn an_engine_parses_no_retention_that_may_mean_months() {
     assert!(error.contains("write 720s"), "{error}");
     for kept in ["720s", "60m", "0m"] {
         let (statements, _held) = parsed(kept).await.unwrap();
-        assert_eq!(parse(&statements[0].to_string(), &Bound::default()).unwrap(), statements);
+        assert_eq!(
+            parse_commands(&statements[0].to_string(), &Bound::default()).unwrap(),
+            statements
+        );
     }
 
     // A `Duration` has no unit that could be mistaken.

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate_client::PolicyOptions;
+use quorate_client::admin::PolicyOptions;
 
 use super::{MinuteRetentions, ParseResult, StatementParser};
 use crate::syntax::{

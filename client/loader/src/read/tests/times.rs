@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Env, env::Clock};
+use quorate_client::{Env, transport::env::Clock};
 use quorate_protocol::line::Options;
 
 use super::{open, read_as};

@@ -7,8 +7,10 @@ use std::{ops::Range, sync::Arc};
 
 use clap::ValueEnum;
 use quorate_client::{
-    Batch, Client, Layout, LineOptions, Point, PointError, PushError, Series, WriteError, Writer,
-    WriterConfig,
+    Batch, Client, Point, Writer,
+    error::{PointError, PushError, WriteError},
+    write::{Layout, LineOptions, Series},
+    writer::WriterConfig,
 };
 
 use super::drive::BenchPlan;

@@ -71,7 +71,13 @@ impl Table {
     }
 
     /// Appends one report as a line; `heads` are this table's.
-    pub fn append_line(&self, heads: &[Vec<u8>], step: usize, host: usize, out: &mut Vec<u8>) {
+    pub(crate) fn append_line(
+        &self,
+        heads: &[Vec<u8>],
+        step: usize,
+        host: usize,
+        out: &mut Vec<u8>,
+    ) {
         append_line(&heads[host], &self.values(step, host), self.time(step), out);
     }
 }

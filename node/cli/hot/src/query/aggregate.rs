@@ -5,7 +5,7 @@
 //! in the protocol crate, so that clients and nodes agree.
 
 use clap::ValueEnum;
-use quorate_client::{SeriesWindows, WindowStream};
+use quorate_client::read::{SeriesWindows, WindowStream};
 use quorate_protocol::{aggregate::Function, batch::Column, schema::FieldType};
 
 use crate::{fail::Fail, fields::FieldNames, piece::Series};

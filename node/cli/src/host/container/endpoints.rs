@@ -108,7 +108,7 @@ impl GatewayEndpoints {
         }
 
         let user = geteuid().as_raw();
-        Some(match Gateway::check_at(gateway.gateway.as_ref()?, &settings).err()? {
+        Some(match Gateway::check(gateway.gateway.as_ref()?, &settings).err()? {
             GatewayError::Tls(error) => {
                 let remedy = match &error {
                     TlsError::Unreadable { source, .. }
@@ -313,7 +313,7 @@ mod tests {
                 "[tls] min-version"
             ]
         );
-        assert_eq!(hosted.gateway_settings.listener_addresses()[2], None);
+        assert_eq!(hosted.gateway_settings.collectd, None);
     }
 
     #[test]
@@ -322,7 +322,7 @@ mod tests {
         let (hosted, differences, _) = read(text, &[]);
 
         assert_eq!(hosted.gateway.unwrap().to_string(), "127.0.0.1:8086");
-        assert_eq!(hosted.gateway_settings.listener_addresses()[0], ":1".parse().ok());
+        assert_eq!(hosted.gateway_settings.udp, ":1".parse().ok());
         assert!(differences[0].starts_with("[http] enabled"), "{differences:?}");
     }
 

@@ -14,7 +14,7 @@ use std::{
 };
 
 use quorate_certs::Credentials;
-use quorate_client::{Access, Client, Code, Env};
+use quorate_client::{Client, Env, admin::Access, error::Code};
 use quorate_gateway::GatewayConfig;
 use quorate_node::{Node, NodeConfig, NodeEnv, StartMode};
 use quorate_protocol::{

@@ -11,7 +11,7 @@
 use std::{path::Path, time::Duration};
 
 use quorate_certs::Credentials;
-use quorate_client::{Client, ClientConfig, Env};
+use quorate_client::{Client, Env, config::ClientConfig};
 use quorate_node::{start::StandIn, tools::Inventory};
 
 use super::{

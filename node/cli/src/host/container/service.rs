@@ -352,9 +352,10 @@ fn describe(gateway: &HostedGatewayConfig) -> String {
     let settings = &gateway.gateway_settings;
     let scheme = if settings.tls_cert.is_some() { "HTTPS" } else { "plain HTTP" };
     let names = [scheme, "UDP", "Graphite", "collectd"];
-    let addresses = [gateway.gateway.clone()].into_iter().chain(settings.listener_addresses());
+    let addresses = [&gateway.gateway, &settings.udp, &settings.graphite, &settings.collectd];
 
     let parts = names.into_iter().zip(addresses);
-    let parts = parts.filter_map(|(name, address)| Some(format!("{name} at {}", address?)));
+    let parts =
+        parts.filter_map(|(name, address)| Some(format!("{name} at {}", address.as_ref()?)));
     parts.collect::<Vec<_>>().join(" and ")
 }

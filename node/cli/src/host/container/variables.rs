@@ -6,7 +6,7 @@
 
 use std::env;
 
-use quorate_client::Access;
+use quorate_client::admin::Access;
 
 use super::{ContainerArgs, configuration::keys::AUTHENTICATION, service::ServicePlan};
 use crate::{fail::Fail, host::HostDirectory, secret, tell, tell_with_help};

@@ -17,7 +17,7 @@ use quorate_certs::{
     files::CA_CERT,
 };
 use quorate_client::Env;
-use quorate_node::disk;
+use quorate_segment::disk;
 
 use super::invitations::{in_directory, is_first};
 use crate::{

@@ -20,7 +20,8 @@ async fn what_is_set_aside_grows_too_old_and_what_is_under_way_does_not() {
 
     let age = config().max_age_seconds * SECOND;
     // Hints 1 to 9 are too old: 4 is under way, and an `any` rests on 6.
-    let expiry = handoff.expire(age + 10 * SECOND, &marks, |_| Some((1, 2))).await.unwrap();
+    let expiry =
+        handoff.expire(age + 10 * SECOND, &|_, _| true, &marks, |_| Some((1, 2))).await.unwrap();
     assert_eq!(expiry, Expiry { expired: 7, quarantined: 1, renewed: 0 });
     let mut marked: Vec<u64> = marks.list().iter().map(|mark| mark.shard.0).collect();
     marked.sort_unstable();

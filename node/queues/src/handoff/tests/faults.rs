@@ -12,8 +12,14 @@ struct Acknowledged {
 
 async fn run_until_stopped(disk: &FaultDisk, told: &mut Acknowledged) -> Result<(), HandoffError> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    let (handoff, report) =
-        Handoff::open(config(), PathBuf::from("/handoff"), 5, Arc::clone(&disk), Executor::Inline)?;
+    let (handoff, report) = Handoff::open(
+        config(),
+        PathBuf::from("/handoff"),
+        5,
+        Arc::clone(&disk),
+        Executor::Inline,
+        Losses::default(),
+    )?;
     if let Some((_, reason)) = report.failed.first() {
         return Err(HandoffError::Io(Arc::new(io::Error::other(reason.clone()))));
     }
@@ -34,7 +40,7 @@ async fn run_until_stopped(disk: &FaultDisk, told: &mut Acknowledged) -> Result<
         }
     }
     let age = config().max_age_seconds * SECOND;
-    handoff.expire(age + 20 * SECOND, &marks, |_| None).await?;
+    handoff.expire(age + 20 * SECOND, &|_, _| true, &marks, |_| None).await?;
     told.ended.extend(1..20);
     Ok(())
 }

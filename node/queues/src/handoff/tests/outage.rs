@@ -68,7 +68,7 @@ async fn an_outage_of_eight_days_leaves_seven_days_of_hints_and_marks_for_the_fi
             let mut timer = interval(HOUR + Duration::from_secs(7));
             loop {
                 timer.tick().await;
-                handoff.expire(now(), &marks, |_| Some((1, 2))).await.unwrap();
+                handoff.expire(now(), &|_, _| true, &marks, |_| Some((1, 2))).await.unwrap();
             }
         }
     });

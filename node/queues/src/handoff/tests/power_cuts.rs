@@ -36,14 +36,8 @@ fn hint(number: u64) -> (RecordMeta, Bytes) {
 async fn sound_hints(disk: &MemoryDisk) -> Vec<u64> {
     let files = Arc::new(disk.clone());
     let losses = Losses::default();
-    let opened = Handoff::open_noting(
-        config(),
-        "/handoff".into(),
-        6,
-        files,
-        Executor::Inline,
-        losses.clone(),
-    );
+    let opened =
+        Handoff::open(config(), "/handoff".into(), 6, files, Executor::Inline, losses.clone());
     let (handoff, report) = opened.unwrap();
     let hints = handoff.peek(TARGET, usize::MAX, usize::MAX).await.unwrap();
     assert_eq!(report.pending, hints.len() as u64, "{report:?}");

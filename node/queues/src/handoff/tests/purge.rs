@@ -18,7 +18,8 @@ async fn a_purged_queue_of_one_segment_keeps_the_next_hint_over_a_restart() {
 
                 fill(&handoff, 1..=hints).await;
                 assert_eq!(segments(&disk).len(), 1);
-                let expiry = handoff.expire(u64::MAX, &marks, |_| None).await.unwrap();
+                let expiry =
+                    handoff.expire(u64::MAX, &|_, _| true, &marks, |_| None).await.unwrap();
                 assert_eq!((expiry.expired, marks.list().is_empty()), (hints, false), "{what}");
                 assert!(segments(&disk).is_empty(), "{what}");
 
@@ -54,7 +55,10 @@ async fn a_queue_whose_files_are_gone_goes_on_where_it_was_over_a_power_cut() {
         fill(&handoff, 1..=5).await;
         deliver(&handoff, &take_all(&handoff).await).await;
         // Deliveries alone are not synced, but files must not go before they are.
-        assert_eq!(handoff.expire(0, &marks, |_| None).await.unwrap(), Expiry::default());
+        assert_eq!(
+            handoff.expire(0, &|_, _| true, &marks, |_| None).await.unwrap(),
+            Expiry::default()
+        );
         assert!(segments(&disk).is_empty());
         let again = open(&disk.crash(keep));
         assert_eq!((stats(&again).accepted, stats(&again).delivered), (5, 5), "{keep:?}");

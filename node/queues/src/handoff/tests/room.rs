@@ -16,7 +16,8 @@ fn config() -> HandoffConfig {
 
 fn open(disk: &SmallDisk) -> (Handoff, OpenReport) {
     let path = disk.path().join("handoff");
-    Handoff::open(config(), path, 5, Arc::new(SystemDisk), Executor::Inline).unwrap()
+    Handoff::open(config(), path, 5, Arc::new(SystemDisk), Executor::Inline, Losses::default())
+        .unwrap()
 }
 
 /// About sixteen fill a segment.

@@ -21,7 +21,14 @@ impl Holder {
         let shared: Arc<dyn Disk> = Arc::new(disk.clone());
 
         let marks = Marks::open("/marks/marks".into(), 3, Arc::clone(&shared), Executor::Inline);
-        let opened = Handoff::open(config, "/handoff".into(), 5, shared, Executor::Inline);
+        let opened = Handoff::open(
+            config,
+            "/handoff".into(),
+            5,
+            shared,
+            Executor::Inline,
+            Losses::default(),
+        );
         let (handoff, _) = opened.unwrap();
         handoff.limit_to_share(low_space_bytes);
         Self { disk, handoff, marks: marks.unwrap() }
@@ -195,7 +202,7 @@ async fn an_old_hint_stays_until_it_can_be_spared_and_holds_up_no_other() {
     let term = config().max_age_seconds * SECOND + 10;
     let expire = async |now, repairable: &[ShardId]| {
         let repairable = |_, hint: &HintRecord| repairable.contains(&hint.shard);
-        holder.handoff.expire_repairable(now, &repairable, &holder.marks, |_| None).await.unwrap()
+        holder.handoff.expire(now, &repairable, &holder.marks, |_| None).await.unwrap()
     };
 
     let first = expire(term, &[SHARD]).await;
@@ -217,11 +224,14 @@ async fn an_old_hint_stays_until_its_mark_is_durable() {
     let term = config().max_age_seconds * SECOND + 10;
 
     disk.fail_sync(1);
-    holder.handoff.expire(term, &holder.marks, |_| None).await.unwrap_err();
+    holder.handoff.expire(term, &|_, _| true, &holder.marks, |_| None).await.unwrap_err();
     assert_eq!(stats(&holder.handoff).pending, 1);
 
     // The mark of a hint whose times are unknown covers all times.
-    assert_eq!(holder.handoff.expire(term, &holder.marks, |_| None).await.unwrap().expired, 1);
+    assert_eq!(
+        holder.handoff.expire(term, &|_, _| true, &holder.marks, |_| None).await.unwrap().expired,
+        1
+    );
     let [mark] = holder.marks.list()[..] else { panic!("{:?}", holder.marks.list()) };
     assert_eq!((mark.from, mark.to), (i64::MIN, i64::MAX));
 }

@@ -23,7 +23,8 @@ fn config() -> HandoffConfig {
 async fn queue(disk: &MemoryDisk, salt: u64, begin: u64) -> (PathBuf, u64) {
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let path = PathBuf::from("/handoff");
-    let (handoff, _) = Handoff::open(config(), path, salt, shared, Executor::Inline).unwrap();
+    let (handoff, _) =
+        Handoff::open(config(), path, salt, shared, Executor::Inline, Losses::default()).unwrap();
     let mut hints = 0;
     while segments(disk).len() < 3 || ends(&disk.content(&segment(3)).unwrap()).len() < 4 {
         hints += 1;
@@ -145,8 +146,7 @@ async fn the_last_hints_are_missed_after_a_stop_unless_they_were_delivered() {
         let path = PathBuf::from("/handoff");
         let disk = Arc::new(disk);
         let noted = losses.clone();
-        let (handoff, _) =
-            Handoff::open_noting(config(), path, 6, disk, Executor::Inline, noted).unwrap();
+        let (handoff, _) = Handoff::open(config(), path, 6, disk, Executor::Inline, noted).unwrap();
         assert_eq!(losses.waiting().is_empty(), delivered == 4);
         fill(&handoff, 5..=5).await;
         let left: Vec<_> = (delivered + 1..=kept as u64).chain([5]).collect();

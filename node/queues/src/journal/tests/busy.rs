@@ -106,6 +106,7 @@ async fn of_64_writers_before_a_stalled_disk_those_beyond_the_bound_are_told_to_
     let (journal, _) = Journal::open(
         config,
         home(),
+        None,
         Arc::new(disk.clone()),
         Executor::Thread,
         Arc::clone(&sink) as Arc<dyn Sink>,
@@ -154,7 +155,7 @@ async fn an_append_does_not_wait_for_the_removal_of_released_segments() {
     let sink: Arc<dyn Sink> = Arc::new(Seen::default());
     let config = JournalConfig { spare_segments: 0, ..config() };
     let on = Arc::new(disk.clone());
-    let opened = Journal::open(config, home(), on, Executor::Thread, sink, &mut |_| {});
+    let opened = Journal::open(config, home(), None, on, Executor::Thread, sink, &mut |_| {});
     let journal = Arc::new(opened.unwrap().0);
     for index in 1..=100 {
         append(&journal, index).await.unwrap();

@@ -100,6 +100,7 @@ async fn unsynced_bytes_are_bounded() {
     let (journal, _) = Journal::open(
         config,
         buffering(),
+        None,
         Arc::new(disk.clone()),
         Executor::Inline,
         sink,

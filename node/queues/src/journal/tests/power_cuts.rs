@@ -27,15 +27,8 @@ pub(super) fn start(
     let seen = Arc::<Seen>::clone(&sink);
     let mut take = |record| records.push(record);
     let bounds = Some(BoundsFile::new("/data/bounds".into(), 1));
-    let opened = Journal::open_with_bounds(
-        config,
-        home,
-        bounds,
-        Arc::new(disk),
-        Executor::Inline,
-        seen,
-        &mut take,
-    );
+    let opened =
+        Journal::open(config, home, bounds, Arc::new(disk), Executor::Inline, seen, &mut take);
     opened.ok().map(|(journal, recovery)| Opened { journal, recovery, records, sink })
 }
 
@@ -217,7 +210,7 @@ async fn the_journal_s_thread_writes_the_mark_when_no_record_follows_and_does_no
     let sink = Arc::new(Seen::default());
     let files = Arc::new(disk.clone());
     let (journal, _) =
-        Journal::open(config(), home(), files, Executor::Thread, sink, &mut |_| {}).unwrap();
+        Journal::open(config(), home(), None, files, Executor::Thread, sink, &mut |_| {}).unwrap();
     let is_marked = |disk: &MemoryDisk| {
         let bytes = disk.content(&last_written(disk)).unwrap();
         bytes.chunks(8).any(|word| word.starts_with(&proof::MAGIC))

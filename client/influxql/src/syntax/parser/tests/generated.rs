@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use proptest::{collection::vec, option, prelude::*, sample::select};
-use quorate_client::PolicyOptions;
+use quorate_client::admin::PolicyOptions;
 
 use super::{OPERATORS, read};
 use crate::ast::*;

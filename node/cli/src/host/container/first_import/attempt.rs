@@ -12,7 +12,7 @@ use std::{
     path::PathBuf,
 };
 
-use quorate_client::{Client, Code};
+use quorate_client::{Client, error::Code};
 use quorate_influx_files::Meta;
 use quorate_protocol::definition::Edit;
 use serde::{Deserialize, Serialize};

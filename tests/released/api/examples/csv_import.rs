@@ -1,7 +1,9 @@
-//! Loads a CSV file: times in seconds since 1970, stations, temperatures, and a line of names above them.
+//! Loads a CSV file: a header line, then rows of a time in seconds since 1970, a station and a
+//! temperature.
 //!
-//! Usage: `csv_import FILE`. Needs a database `metrics`, `QUORATE_CONNECT` and `QUORATE_CERTS` as in `quickstart`.
-//! Loading a file twice changes nothing: a value of the same series and time is written over, not added.
+//! Usage: `csv_import FILE`. Needs a database `metrics`, `QUORATE_CONNECT` and `QUORATE_CERTS` as
+//! in `quickstart`. Loading a file twice changes nothing: a value of the same series and time is
+//! overwritten.
 //!
 //! ```text
 //! time,station,temperature
@@ -20,10 +22,10 @@ use std::{
 
 use quorate_client::{Batch, Client, Point, WriteOptions};
 
-/// Rows that travel together.
-const ROWS: usize = 10_000;
-/// How long the cluster may be away.
-const PATIENCE: Duration = Duration::from_secs(3_600);
+/// The number of rows in a batch.
+const BATCH_ROWS: usize = 10_000;
+/// How long a write is retried while the cluster is down.
+const RETRY_FOR: Duration = Duration::from_secs(3_600);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -37,13 +39,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Rows that were written, and lines that are no rows.
+/// Returns the numbers of written rows and of skipped lines.
 pub(crate) async fn run(
     client: &Client,
     file: impl BufRead,
 ) -> Result<(usize, usize), Box<dyn Error>> {
-    let options = WriteOptions { retry_for: PATIENCE, ..client.options().clone() };
-    let (mut batch, mut written, mut skipped) = (Batch::new(), 0, 0);
+    let options = WriteOptions { retry_for: RETRY_FOR, ..client.options().clone() };
+    let mut batch = Batch::new();
+    let mut written = 0;
+    let mut skipped = 0;
     for (number, line) in (1..).zip(file.lines()).skip(1) {
         match point(&line?) {
             Ok(point) => batch.push(&point),
@@ -52,7 +56,7 @@ pub(crate) async fn run(
                 skipped += 1;
             }
         }
-        if batch.rows() == ROWS {
+        if batch.rows() == BATCH_ROWS {
             written += client.write("metrics", &batch, &options).await?.rows();
             batch.clear_rows();
         }

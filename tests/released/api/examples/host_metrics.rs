@@ -1,8 +1,8 @@
-//! An agent: samples this host once a second and writes what it found, by handles made once.
+//! An agent: samples this host once a second and writes the samples through a `Layout`.
 //!
 //! Needs a database `metrics`, `QUORATE_CONNECT` and `QUORATE_CERTS` as in `quickstart`. Samples
-//! `/proc/loadavg`, until ctrl-c or for `QUORATE_SAMPLES` times. While no write gets through it keeps
-//! sampling: what has failed goes with the next batch, up to a bound.
+//! `/proc/loadavg`, until ctrl-c or for `QUORATE_SAMPLES` times. While no write gets through it
+//! keeps sampling: the failed samples are sent with the next batch, up to a bound.
 
 #![allow(clippy::print_stdout)]
 
@@ -12,11 +12,14 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use quorate_client::{Batch, Client, Layout, unix_ns};
+use quorate_client::{
+    Batch, Client,
+    write::{Layout, unix_ns},
+};
 use tokio::time::{MissedTickBehavior, interval};
 
-/// Samples that are kept while the cluster takes none; then the batch is given up.
-const KEPT: usize = 3_600;
+/// The number of samples that are kept while writes fail. Beyond it, the batch is dropped.
+const MAX_KEPT_SAMPLES: usize = 3_600;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -35,7 +38,7 @@ fn now_ns() -> i64 {
     unix_ns(SystemTime::now())
 }
 
-/// Rows that were written.
+/// Returns the number of written rows.
 pub(crate) async fn run(
     client: &Client,
     host: &str,
@@ -46,25 +49,30 @@ pub(crate) async fn run(
     let series = load.series(&[("host", host)])?;
     let mut ticks = interval(Duration::from_secs(1));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut batch, mut written) = (Batch::new(), 0);
+
+    let mut batch = Batch::new();
+    let mut written = 0;
     for _ in 0..samples {
         ticks.tick().await;
         let (one, five, fifteen) = averages()?;
         batch.fill(&load).push(&series, now_ns(), (one, five, fifteen))?;
+
         match client.write("metrics", &batch, client.options()).await {
             Ok(receipt) => {
                 written += receipt.rows();
-                // The series stay: only rows go.
+                // Clearing the rows keeps the series, so they need not be added again.
                 batch.clear_rows();
             }
             Err(error) => {
                 println!("{} samples wait: {error}", batch.rows());
-                if !error.retryable() || batch.rows() >= KEPT {
+                let is_refused = !error.retryable() && error.blocked().is_none();
+                if is_refused || batch.rows() >= MAX_KEPT_SAMPLES {
                     batch.clear_rows();
                 }
             }
         }
     }
+
     Ok(written)
 }
 

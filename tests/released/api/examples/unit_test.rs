@@ -1,10 +1,11 @@
-//! An application with a unit test: `cargo test` starts three nodes for it, and takes one away in the middle.
+//! An application with a unit test: `cargo test` starts three nodes for it, and takes one away in
+//! the middle.
 //!
-//! Usage: `unit_test PAGE` counts a visit of a page. Needs a database `metrics`, `QUORATE_CONNECT` and `QUORATE_CERTS`
-//! as in `quickstart`. The test needs nothing but a line in `Cargo.toml`:
+//! Usage: `unit_test PAGE` counts a visit of a page. Needs a database `metrics`, `QUORATE_CONNECT`
+//! and `QUORATE_CERTS` as in `quickstart`. The test needs only one line in `Cargo.toml`:
 //!
 //! ```toml
-//! [dev-dependencies]
+//! [target.'cfg(any(target_os = "linux", target_os = "macos"))'.dev-dependencies]
 //! quorate-node = { path = "../quorate/node" }
 //! ```
 
@@ -12,7 +13,7 @@
 
 use std::{env, error::Error, time::SystemTime};
 
-use quorate_client::{Batch, Client, Point, Query, unix_ns};
+use quorate_client::{Batch, Client, Point, Query, write::unix_ns};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -43,7 +44,8 @@ async fn visits(client: &Client, page: &str) -> Result<u64, Box<dyn Error>> {
     Ok(count)
 }
 
-#[cfg(test)]
+// The node does not build for Windows.
+#[cfg(all(test, any(target_os = "linux", target_os = "macos")))]
 mod tests {
     use super::*;
 
@@ -55,7 +57,7 @@ mod tests {
             .credentials(cluster.credentials())
             .connect()
             .await?;
-        client.create_database("metrics").await?;
+        client.admin().create_database("metrics").await?;
 
         visit(&client, "start", 1).await?;
         cluster.stop(2).await?;

@@ -1,4 +1,4 @@
-//! Follows a database: prints every row that is written, as it comes, or what was missed.
+//! Follows a database: prints every row that is written, as it arrives, and reports gaps.
 //!
 //! Usage: `follow [BATCHES]`, or until ctrl-c. Needs a database `metrics`, `QUORATE_CONNECT` and
 //! `QUORATE_CERTS` as in `quickstart`.
@@ -7,7 +7,10 @@
 
 use std::{env, error::Error};
 
-use quorate_client::{Client, Event, Subscription};
+use quorate_client::{
+    Client,
+    subscribe::{Event, Subscription},
+};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -23,23 +26,26 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The rows of so many batches.
+/// Prints this number of batches, and returns the number of their rows.
 pub(crate) async fn run(
     subscription: &mut Subscription,
     batches: usize,
 ) -> Result<usize, Box<dyn Error>> {
-    let (mut rows, mut heard) = (0, 0);
-    while heard < batches
+    let mut rows = 0;
+    let mut received = 0;
+    while received < batches
         && let Some(event) = subscription.next().await
     {
         match event? {
             Event::Batch(batch) => {
                 print!("{}", String::from_utf8_lossy(&batch.lines()?));
                 rows += batch.header().rows as usize;
-                heard += 1;
+                received += 1;
             }
-            // What was missed is stored all the same: a query reads it.
-            Event::Gap(gap) => println!("# shard {}: {} ({:?})", gap.shard, gap.reason, gap.missed),
+            // The missed batches are stored, so a query for these times can read them.
+            Event::Gap(gap) => {
+                println!("# {}: {:?}", gap.reason, subscription.take_missing_times())
+            }
             _ => {}
         }
     }

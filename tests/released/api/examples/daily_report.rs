@@ -1,15 +1,16 @@
-//! What a day was like: the least, mean and greatest temperature of every station.
+//! Prints the lowest, mean and highest temperature of every station on one day.
 //!
-//! Usage: `daily_report [DAYS]`, for the day so many days ago (UTC), yesterday by default. Needs a database `metrics`,
-//! `QUORATE_CONNECT` and `QUORATE_CERTS` as in `quickstart`; `gateway` and `csv_import` write what this reads.
+//! Usage: `daily_report [DAYS]`, for the day that is DAYS ago (UTC), yesterday by default. Needs a
+//! database `metrics`, `QUORATE_CONNECT` and `QUORATE_CERTS` as in `quickstart`; `gateway` and
+//! `csv_import` write its input.
 
 #![allow(clippy::print_stdout)]
 
 use std::{env, error::Error, time::SystemTime};
 
-use quorate_client::{Client, Function, Query, unix_ns};
+use quorate_client::{Client, Query, read::Function, write::unix_ns};
 
-/// In ns.
+/// The length of a day, in ns.
 const DAY: i64 = 86_400_000_000_000;
 
 #[tokio::main]
@@ -22,7 +23,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The report of a day, counted from 1970.
+/// Builds the report for a day, which is given in days since 1970.
 pub(crate) async fn run(client: &Client, day: i64) -> Result<String, Box<dyn Error>> {
     let query = Query::builder("metrics")
         .measurement("weather")
@@ -30,7 +31,7 @@ pub(crate) async fn run(client: &Client, day: i64) -> Result<String, Box<dyn Err
         .range(day * DAY..(day + 1) * DAY)
         .build()?;
     let mut report = format!("{:30} {:>8} {:>8} {:>8}\n", "", "min", "mean", "max");
-    // One window over all of the day.
+    // A length of 0 gives one window over the whole range.
     let mut stations = client.aggregate(query, 0).await?;
     while let Some(station) = stations.next().await {
         let station = station?;

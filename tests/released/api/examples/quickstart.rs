@@ -1,7 +1,7 @@
 //! Writes one point at quorum, says where its copies are, and waits until every owner has it.
 //!
 //! Needs a cluster with a database `metrics`: `QUORATE_CONNECT` names nodes to begin with
-//! (`HOST:PORT`, separated by commas), `QUORATE_CERTS` the folder of a client certificate.
+//! (`HOST:PORT`, separated by commas), `QUORATE_CERTS` the directory of a client certificate.
 
 #![allow(clippy::print_stdout)]
 
@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use quorate_client::{Batch, Client, Level, Point, WriteOptions, unix_ns};
+use quorate_client::{Batch, Client, Level, Point, WriteOptions, write::unix_ns};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -27,18 +27,18 @@ pub(crate) async fn run(client: &Client, now_ns: i64) -> Result<(), Box<dyn Erro
     let options = WriteOptions::at(Level::Quorum);
     let receipt = match client.write("metrics", &batch, &options).await {
         Ok(receipt) => receipt,
-        // The rows that it names, once more, as part of the same write: that is always safe.
+        // The error names the failed rows. Sending them again is always safe.
         Err(error) => {
             println!("{:?}: {error}", error.kind());
             client.resend("metrics", &batch, &error, &options).await?
         }
     };
     for copy in receipt.parts.iter().flat_map(|part| &part.copies) {
-        println!("node {}: {:?}", copy.owner, copy.state);
+        println!("node {}: {:?}", client.map().name_of(copy.owner), copy.state);
     }
     match client.converged(&receipt, Duration::from_secs(10)).await {
         Ok(()) => println!("every owner has it"),
-        Err(lacks) => println!("{lacks}"),
+        Err(lacks) => println!("{}", lacks.describe(&client.map())),
     }
     Ok(())
 }

@@ -1,0 +1,11 @@
+mod alerts;
+mod bulk_load;
+mod csv_import;
+mod daily_report;
+mod follow;
+mod gateway;
+mod host_metrics;
+mod query;
+mod quickstart;
+mod unit_test;
+mod web_service;
