@@ -247,7 +247,7 @@ class Trial:
         counts = Counter(line.split()[0].split("=")[1] for line in self.stored if line.startswith("stored,"))
         for release in [self.old, self.new]:
             acknowledged = set(self.acknowledged)
-            lines = set(self.cluster.run(release, "export", "metrics").splitlines())
+            lines = set(self.cluster.run(release, "export", "metrics", "--rp", "autogen").splitlines())
             assert acknowledged <= lines, f"{release} misses {sorted(acknowledged - lines)[:5]}"
             others = {line for line in lines if not line.startswith("load,")}
             assert others == self.stored, f"{release} differs in {sorted(others ^ self.stored)[:5]}"
@@ -271,7 +271,7 @@ class Trial:
         expected = self.stored | set(self.acknowledged)
 
         def is_whole(name: str) -> bool:
-            return set(self.cluster.run(self.new, "export", "metrics", "--node", name).splitlines()) == expected
+            return set(self.cluster.run(self.new, "export", "metrics", "--rp", "autogen", "--node", name).splitlines()) == expected
 
         for name in NODES:
             wait_until(f"all values on {name}", partial(is_whole, name))
