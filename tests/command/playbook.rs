@@ -208,8 +208,11 @@ fn a_node_that_leaves_is_drained_first() {
     real(async {
         let mut scene = Scene::new(2, 1, 1).await;
         assert_eq!(scene.shards_of("n2"), Some(1));
-        let left = scene.cluster.quorate(&["node-ctl", "leave", "n2"]).await;
+        let left = scene.cluster.quorate(&["node-ctl", "leave", "n2", "--json"]).await;
         assert_eq!(left.code, Some(0), "{left:?}");
+        let result = left.stdout.lines().last().unwrap();
+        let result: serde_json::Value = serde_json::from_str(result).unwrap();
+        assert!(result["left"] == 2 && result["moved"].is_u64(), "{result}");
         scene.cluster.ended(NodeId(2)).await;
         scene.check(1).await;
     });

@@ -86,8 +86,8 @@ pub(crate) struct LeaveArgs {
 
 pub(super) async fn run(args: LeaveArgs, env: Env) -> Result<(), Fail> {
     let (node, moved) = args.connect.with(&env, async |client| leave(client, &args).await).await?;
-    let moved = counted(moved, "hint");
-    let text = format!("node {} has left; {moved} handed on; it stops now", args.node);
+    let hints = counted(moved, "hint");
+    let text = format!("node {} has left; {hints} handed on; it stops now", args.node);
     print_result(args.connect.json, &json!({ "left": node, "moved": moved }), &text)
 }
 
