@@ -107,8 +107,8 @@ impl Invitation {
         self.file.as_deref()
     }
 
-    /// The invitation in [`VARIABLE`], or else in the file of [`FILE_VARIABLE`]. `None` if neither
-    /// is set.
+    /// The invitation in `QUORATE_INVITE`, or else in the file that `QUORATE_INVITE_FILE` names.
+    /// `None` if neither is set.
     ///
     /// # Errors
     /// As [`Self::read`].

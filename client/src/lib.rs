@@ -101,8 +101,6 @@ mod to_point;
 pub mod write;
 pub mod writer;
 
-/// Needs the feature `derive`, which is on by default.
-///
 #[cfg(feature = "derive")]
 pub use quorate_derive::{FromRow, ToPoint};
 #[doc(inline)]

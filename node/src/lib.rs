@@ -64,6 +64,7 @@ use quorate_segment::{self as segment, disk, executor};
 
 #[doc(hidden)]
 pub use crate::members::rewrite_lost_shards::{Writer, WriterError, Writers};
+#[doc(inline)]
 pub use crate::{
     config::NodeConfig,
     start::{Node, NodeEnv, StartError, StartMode},

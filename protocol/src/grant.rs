@@ -80,7 +80,7 @@ pub struct DatabaseGrant {
 /// All grants of one client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientGrants {
-    /// The name in the client's certificate, or [`OTHERS`].
+    /// The name in the client's certificate, or `"*"` for all clients without grants of their own.
     pub client: String,
     /// The client's access to every database, including future ones.
     pub all: Access,

@@ -32,13 +32,13 @@ ids! {
     /// A node's id, which is assigned when it joins and stays bound to its name. 0 means "none
     /// yet".
     NodeId(u64);
-    /// A database.
+    /// The id of a database.
     DatabaseId(u32);
     /// A retention policy; unique across databases.
     PolicyId(u32);
     /// A shard group; unique across policies.
     GroupId(u64);
-    /// A shard; unique across groups.
+    /// The id of a shard, which is unique across groups.
     ShardId(u64);
     /// A field's id, which is unique across all measurements and databases.
     FieldId(u32);
@@ -48,7 +48,8 @@ ids! {
     Epoch(u32);
     /// The index of the last metadata command a state includes.
     MetaIndex(u64);
-    /// A hybrid logical clock value in nanoseconds since the Unix epoch; see [`crate::hlc`].
+    /// The version of a write: of two values for the same point, the higher version wins. It comes
+    /// from a hybrid logical clock, in nanoseconds since the Unix epoch.
     Version(u64);
     /// The position of a record in a journal or a hint queue. Positions start at 1, and skipped
     /// ones are never reused.

@@ -197,7 +197,7 @@ impl Node {
     }
 }
 
-/// A database.
+/// A database, with its retention policies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Database {
     /// Its id.

@@ -88,8 +88,8 @@ impl Client {
     /// column and reason. A text without a valid line is not an error.
     ///
     /// The whole text becomes one batch and is parsed before anything is sent, so cut large files
-    /// between lines, into pieces of about 1 MiB. Pass text from Windows or in UTF-16 through
-    /// [`quorate_protocol::text::clean`] first.
+    /// between lines, into pieces of about 1 MiB. The text must be UTF-8 without a byte-order mark,
+    /// and its lines must end in LF alone. The crate `quorate-loader` reads other files.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {

@@ -9,7 +9,7 @@ use quorate_protocol::point::{Point, PointError};
 
 use crate::to_point::{PointTime, ToPoint, Untimed};
 
-/// A value that a [`Writer`](super::Writer) can write:
+/// A value that a [`Writer`](super::Writer) can write. These types implement it:
 ///
 /// - a [`Point`];
 /// - a [`trait@ToPoint`] type with a `#[point(time)]` field, which is written at that time;

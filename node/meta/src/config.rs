@@ -97,6 +97,7 @@ impl MetaConfig {
     ///
     /// # Errors
     /// [`MetaError::Config`] names the setting.
+    #[doc(hidden)]
     pub fn check(&self) -> Result<(), MetaError> {
         let refuse = |what| Err(MetaError::Config { what });
         if self.heartbeat_ms == 0 {

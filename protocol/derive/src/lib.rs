@@ -14,14 +14,16 @@ mod to_point;
 use proc_macro::TokenStream;
 use syn::{DeriveInput, Error, ItemFn, parse_macro_input};
 
-/// Converts a struct into a point. See the trait `ToPoint` of `quorate-client`.
+/// Converts a struct into a point. See the trait `ToPoint` of `quorate-client`, whose feature
+/// `derive` exports this macro by default.
 #[proc_macro_derive(ToPoint, attributes(point))]
 pub fn to_point(input: TokenStream) -> TokenStream {
     let input = parse_macro_input!(input as DeriveInput);
     to_point::expand(&input).unwrap_or_else(Error::into_compile_error).into()
 }
 
-/// Converts a row into a struct. See the trait `FromRow` of `quorate-client`.
+/// Converts a row into a struct. See the trait `FromRow` of `quorate-client`, whose feature
+/// `derive` exports this macro by default.
 #[proc_macro_derive(FromRow, attributes(point))]
 pub fn from_row(input: TokenStream) -> TokenStream {
     let input = parse_macro_input!(input as DeriveInput);

@@ -18,7 +18,7 @@ pub struct Delete {
     pub deadline_ms: u32,
 }
 
-/// The answer to `Delete`: the deletion is in force.
+/// The result of a deletion that is in force. It answers the op `Delete`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deleted {
     /// The id of the deletion's record, or of a later record that includes it.

@@ -154,7 +154,7 @@ pub struct Recheck {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rechecked {}
 
-/// How an owner carries out a [`Repair`].
+/// How an owner carries out the repair of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RepairMode {
     /// The owner repairs its copy, and reports its progress.
@@ -169,9 +169,11 @@ pub enum RepairMode {
     Accept,
 }
 
-/// A frame of the answer to a [`Repair`]. Frames with the MORE flag report progress, and the last
-/// frame has the result. The last frame's payload is a postcard list of `(node, reason)` for the
-/// owners whose copies could not be compared.
+/// The progress or the result of the repair of a shard.
+///
+/// On the wire, this answers the op `Repair`. Frames with the MORE flag report progress, and the
+/// last frame has the result. The last frame's payload is a postcard list of `(node, reason)` for
+/// the owners whose copies could not be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repaired {
     /// The number of values of other owners that were compared.
