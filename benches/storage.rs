@@ -31,10 +31,10 @@ use criterion::{
 };
 use quorate_benches::fleet::{BATCH_ROWS, FIELDS, Parts, Shape};
 use quorate_node_base::handoff::{Handoff, HandoffConfig};
-use quorate_node_shard::{AggregateFilter, Config, ScanFilter, ShardStore};
+use quorate_node_shard::{Config, ScanFilter, ShardStore};
 use quorate_protocol::{
-    aggregate::Windows,
     id::{NodeId, ShardId},
+    select::Grid,
 };
 use tempfile::TempDir;
 use tokio::{runtime::Runtime, sync::Mutex, task::JoinSet};
@@ -129,9 +129,9 @@ fn scan(store: &ShardStore) -> usize {
 }
 
 fn aggregate(store: &ShardStore) -> usize {
-    let filter = AggregateFilter { windows: Windows::new(WINDOW), ..AggregateFilter::default() };
-    let items = store.aggregate(SHARD, filter).expect("the shard is there");
-    items.map(|item| item.expect("nothing is damaged").windows.len()).sum()
+    let mut windows = 0;
+    engine::aggregate(store, SHARD, Grid::new(WINDOW, 0), |field| windows += field.windows.len());
+    windows
 }
 
 fn shard(criterion: &mut Criterion) {

@@ -17,10 +17,12 @@ use bytes::Bytes;
 use quorate_node_base::journal::{
     Committed, Durability, Journal, JournalConfig, JournalError, JournalHome, Sink,
 };
-use quorate_node_shard::{AdmitError, Config, ShardStore};
+use quorate_node_shard::{AdmitError, Config, Selecting, ShardStore, TimeSlice};
 use quorate_protocol::{
+    aggregate::FieldWindows,
     batch::EncodedBatch,
     id::{NodeId, Sequence, ShardId},
+    select::{Content, Evaluator, Grid, Output, Selection, SeriesAnswer},
 };
 use quorate_segment::{disk::SystemDisk, executor::Executor};
 use tokio::{task::JoinHandle, time::sleep};
@@ -164,6 +166,29 @@ async fn keep_house(shards: ShardStore, journal: Arc<Journal>) {
         sleep(JOURNAL_TRIM_INTERVAL).await;
         if journal.release(shards.applied_through()).await.is_err() {
             return;
+        }
+    }
+}
+
+/// Aggregates all fields of all series on this thread, as a node does for a selection, and decodes
+/// the answers.
+pub(crate) fn aggregate(
+    store: &ShardStore,
+    shard: ShardId,
+    grid: Grid,
+    mut take: impl FnMut(&FieldWindows),
+) {
+    let selection = Selection { output: Output::Windows(grid), ..Selection::default() };
+    let evaluator = Evaluator::new(selection).expect("it is valid").cut_after(usize::MAX);
+    let access = store.access(shard).expect("the shard is there");
+    let mut selecting = Selecting::begin(access, (evaluator, None), None, usize::MAX);
+
+    while !selecting.is_over() {
+        for entry in selecting.page(TimeSlice::default()) {
+            let answer = SeriesAnswer::decode(&entry.expect("nothing is damaged"));
+            if let Content::Windows(fields) = answer.expect("the store has encoded it").content {
+                fields.iter().for_each(&mut take);
+            }
         }
     }
 }

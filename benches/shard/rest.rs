@@ -16,13 +16,13 @@ use quorate_benches::{
     probe::{Peak, cpu, disk_usage, thread_cpu},
     report::{Line, Summary},
 };
-use quorate_node_shard::{AggregateFilter, Config, ScanFilter, ShardStore};
-use quorate_protocol::aggregate::Windows;
+use quorate_node_shard::{Config, ScanFilter, ShardStore};
+use quorate_protocol::select::Grid;
 use quorate_segment::executor::Executor;
 
 use super::{
     Plan,
-    engine::Engine,
+    engine::{self, Engine},
     spool::{self, SHARD, Spool},
 };
 
@@ -159,12 +159,12 @@ pub(crate) async fn scan(dir: &Path, values: &str) {
     let all = ScanFilter::default();
     let one = ScanFilter { fields: vec![FIELDS[0].into()], ..ScanFilter::default() };
     // A window of a day takes blocks apart; one over all times takes them whole.
-    let day = Windows::new(86_400_000_000_000);
+    let day = Grid::new(86_400_000_000_000, 0);
     let works: [(&str, &dyn Fn() -> u64); 4] = [
         ("all", &|| read(&store, all.clone())),
         ("one_field", &|| read(&store, one.clone())),
-        ("aggregate", &|| aggregate(&store, Windows::default())),
-        ("aggregate_day", &|| aggregate(&store, day)),
+        ("aggregate", &|| aggregate(&store, Grid::WHOLE)),
+        ("aggregate_day", &|| aggregate(&store, day.clone())),
     ];
 
     for (what, work) in works {
@@ -197,12 +197,10 @@ pub(crate) fn read(store: &ShardStore, filter: ScanFilter) -> u64 {
 }
 
 /// Aggregates all fields of all series on this thread and counts the values that are in it.
-fn aggregate(store: &ShardStore, windows: Windows) -> u64 {
-    let filter = AggregateFilter { windows, ..AggregateFilter::default() };
+fn aggregate(store: &ShardStore, grid: Grid) -> u64 {
     let mut cells = 0;
-    for item in store.aggregate(SHARD, filter).expect("the shard is there") {
-        let windows = item.expect("nothing is damaged").windows;
-        cells += windows.iter().map(|(_, partial)| partial.count).sum::<u64>();
-    }
+    engine::aggregate(store, SHARD, grid, |field| {
+        cells += field.windows.iter().map(|(_, partial)| partial.count).sum::<u64>();
+    });
     cells
 }

@@ -37,9 +37,9 @@ use quorate_protocol::{
     hello::{Hello, Introduction},
     id::{ClusterId, Epoch, NodeId},
     message::{
-        Aggregate, Compare, Digest, DiskVitals, Failure, Follow, Gather, Hints, List, ListUnion,
-        Measure, MetaGet, MetaSync, MetaWatch, Ping, Probe, Pull, ReadImage, Repair, Scan, Select,
-        Status, Survey,
+        Compare, Digest, DiskVitals, Failure, Follow, Gather, Hints, List, ListUnion, Measure,
+        MetaGet, MetaSync, MetaWatch, Ping, Probe, Pull, ReadImage, Repair, Scan, Select, Status,
+        Survey,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -285,7 +285,6 @@ impl Service for NodeService {
                     };
                 }
                 Measure::OP => return stream!(Measure, measure),
-                Aggregate::OP => return stream!(Aggregate, aggregate),
                 Digest::OP => return stream_in_epoch!(Digest, digest),
                 Compare::OP => return stream_for_repair!(Compare, compare),
                 Pull::OP => {

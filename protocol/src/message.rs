@@ -88,8 +88,8 @@ pub use self::{
     },
     reach::{DialBack, DialledBack, Probe, Probed, Relay, Relayed, Unreached},
     read::{
-        Aggregate, Aggregated, Digest, Digested, MAX_PATTERN_BYTES, Rows, Scan, ShardList,
-        ShardProblem, ShardState, Shards, TagMatch, Verified, Verify,
+        Digest, Digested, MAX_PATTERN_BYTES, Rows, Scan, ShardList, ShardProblem, ShardState,
+        Shards, TagMatch, Verified, Verify,
     },
     recovery::{Recover, RecoverStep, Recovery, Standing},
     refused_rows::RefusedRows,
@@ -174,7 +174,7 @@ macro_rules! ops {
 }
 
 ops! {
-    // The columns are explained in [`nature`].
+    // The columns are explained in [`nature`]. The numbers 0x0031 and 0x0077 are reserved.
     0x0002 Ping => Pong: Control, Unused, Once, Everybody, None;
     0x0004 ReadClock => ClockRead: Control, Unused, Once, Everybody, None;
     0x0005 ReadVitals => Vitals: Control, Unused, Once, Everybody, None;
@@ -204,7 +204,6 @@ ops! {
     0x002e CheckPassword => PasswordChecked: Control, Counted, Once, Users, None;
     0x002f ListNewDeletions => NewDeletions: Control, Unused, Once, Admins, None;
     0x0030 Scan => Rows: Read, Unused, Queried, Readers, Shard;
-    0x0031 Aggregate => Aggregated: Read, Unused, Queried, Readers, Shard;
     0x0032 Digest => Digested: Repair, Unused, Queried, Readers, Shard;
     0x0033 Verify => Verified: Repair, Unused, Queried, Admins, None;
     0x0034 Shards => ShardList: Control, Unused, Once, Users, None;

@@ -11,6 +11,9 @@ use quorate_protocol::{
 
 use crate::spec::vectors;
 
+/// The series, which is no part of the encoding.
+const KEY: &str = "m";
+
 fn value(kind: FieldType, text: &str) -> Value {
     match kind {
         FieldType::Float => text.parse::<f64>().unwrap().into(),
@@ -59,7 +62,7 @@ fn field_windows() {
         let word = field.next().unwrap();
         let kind = (0..5).filter_map(FieldType::from_u8).find(|kind| kind.name() == word).unwrap();
         let windows = FieldWindows {
-            key: vector.one("key").to_owned().into(),
+            key: KEY.into(),
             field: id,
             name: name.into(),
             kind,
@@ -69,14 +72,14 @@ fn field_windows() {
         windows.encode(&mut bytes);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(bytes, vector.bytes, "{}: {hex}", vector.name);
-        assert_eq!(FieldWindows::decode(&vector.bytes), Ok(windows), "{}", vector.name);
+        assert_eq!(FieldWindows::decode(KEY.into(), &vector.bytes), Ok(windows), "{}", vector.name);
     }
 }
 
 #[test]
 fn bad_field_windows() {
     for vector in vectors("field-windows-bad") {
-        let error = FieldWindows::decode(&vector.bytes).unwrap_err();
+        let error = FieldWindows::decode(KEY.into(), &vector.bytes).unwrap_err();
         let name = format!("{error:?}").split('(').next().unwrap().to_owned();
         assert_eq!(name, vector.one("error"), "{}", vector.name);
     }

@@ -39,7 +39,7 @@ messages! {
     MetaSync MetaSynced MetaLog MetaLogEnd
     Delete Deleted ListDeletions DeletionList ReadVersion VersionRead ListDrops DropList
     ListNewDeletions NewDeletions
-    MetaChanged Grants GrantList Tokens TokenList Scan Rows Aggregate Aggregated Digest Digested Verify Verified
+    MetaChanged Grants GrantList Tokens TokenList Scan Rows Digest Digested Verify Verified
     Shards ShardList Follow Followed Compare Compared Pull Pulled Repair Repaired Fence Fenced
     Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered ListUnion UnionNames
     Recheck Rechecked ReadVitals Vitals ReadTimes TimesRead ConfirmTime TimeConfirmed AcceptVersions VersionsAccepted

@@ -1,16 +1,15 @@
-//! Windowed aggregates: they are the same at every level and through the released op, whoever
-//! answers.
+//! Windowed aggregates: they are the same at every level, whoever answers.
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use quorate_client::{Client, Error, Query, WriteOptions};
 use quorate_protocol::{
-    aggregate::{FieldWindows, Function, Partial},
+    aggregate::{Function, Partial},
     consistency::Level,
     id::FieldId,
-    message::{Aggregate, TagMatch},
+    message::TagMatch,
     placement::group_bounds,
     point::{Point, Value},
 };
@@ -20,11 +19,9 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, simulated},
     load::{EPOCH, write},
-    observe::{TIME_LIMIT, create_database, wait_healthy},
+    observe::{create_database, wait_healthy},
     process::Processes,
-    raw::Raw,
 };
-use tokio::time::Instant;
 
 const DAY: i64 = 24 * 3600 * 1_000_000_000;
 const ALL: [Function; 7] = [
@@ -59,40 +56,6 @@ async fn windows(client: &Client, query: Query, every: u64) -> Result<Windows, E
         }
     }
     Ok(found)
-}
-
-/// All windows, as the op `Aggregate` gives them to clients of earlier releases.
-async fn released_windows(raw: &Raw, client: &Client, query: &Query, every: u64) -> Windows {
-    let map = client.map();
-    let mut found = Windows::new();
-    for place in map.shards() {
-        let request = Aggregate {
-            shard: place.shard.id,
-            meta_index: map.index,
-            measurement: None,
-            tags: query.tags.clone(),
-            fields: query.fields.clone(),
-            from: query.from,
-            to: query.to,
-            every,
-            after: None,
-            limit: 0,
-        };
-
-        let connection = raw.connect(&map, place.shard.owners[0]).await;
-        let reply = connection.open_stream(&request, Bytes::new(), Instant::now() + TIME_LIMIT);
-        let mut reply = reply.await.unwrap();
-        while let Some((_, mut payload)) = reply.next().await.unwrap() {
-            while let Ok(length) = payload.try_get_u32_le() {
-                let field = FieldWindows::decode(&payload.split_to(length as usize)).unwrap();
-                for (start, partial) in field.windows {
-                    let window = found.entry((field.key.clone(), field.field, start));
-                    window.and_modify(|known| known.merge(&partial)).or_insert(partial);
-                }
-            }
-        }
-    }
-    found
 }
 
 /// Points of five series with every type of field over some weeks, some of them more than once.
@@ -136,18 +99,14 @@ fn same(a: &Windows, b: &Windows) {
 #[ignore = "slow"]
 fn all_ways_to_aggregate_give_the_same_fresh_and_folded() {
     simulated(async {
-        // Pages of a few series, rounds of a few windows, runs of a few rows.
-        let mut plan = Plan::of(3).configured(|_, config| {
-            config.shard.aggregate_partials = 40;
-            config.shard.scan_bytes = 2000;
-        });
+        // Pages of a few series, and runs of a few rows.
+        let mut plan = Plan::of(3).configured(|_, config| config.shard.scan_bytes = 2000);
         plan.client.query_bytes = 1;
         let mut cluster = Cluster::simulated_with(plan, 401).await;
         let client = cluster.client().await;
         let ledger = Ledger::new();
         // With two copies on three nodes there are three shards per group.
         create_database(&client, "db", 2).await;
-        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("released"));
 
         let draw = Dice::new(401);
         let all = WriteOptions::at(Level::All);
@@ -192,9 +151,6 @@ fn all_ways_to_aggregate_give_the_same_fresh_and_folded() {
                     };
                     let one = Query { level: Level::One, ..query.clone() };
                     let pushed = windows(&client, one, every).await.unwrap();
-                    if round >= 2 {
-                        same(&pushed, &released_windows(&raw, &client, &query, every).await);
-                    }
                     same(&pushed, &windows(&client, query, every).await.unwrap());
                     assert!(!pushed.is_empty());
                 }

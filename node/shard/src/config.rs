@@ -149,8 +149,7 @@ pub struct Config {
     /// Series whose keys a scan reads one by one; default 16,384. If the index selects more, the
     /// scan walks over all keys of the measurement.
     pub scan_series: usize,
-    /// Windows of fields that an aggregation collects of one series before it returns them; default
-    /// 16,384, about 200 bytes each.
+    /// Has no effect. It is accepted so that existing configuration files stay valid.
     pub aggregate_partials: usize,
     /// Most buckets in a digest; default 100,000, about 100 bytes each.
     pub digest_buckets: usize,

@@ -39,7 +39,6 @@
 //! Each read has a blocking form, and an asynchronous form with the suffixes `_begin` and `_page`:
 //!
 //! - `scan(shard, ScanFilter) -> Scan`, an iterator of `ScanItem`;
-//! - `aggregate(shard, AggregateFilter) -> Aggregation`, an iterator of `AggregateItem`;
 //! - `digest(shard, DigestFilter) -> Vec<BucketDigest>`;
 //! - `verify(shard) -> VerifyReport`, and `verify_dir(path)` for a directory that no process has
 //!   open.
@@ -135,7 +134,6 @@ pub use self::{
     read::{
         access::Access,
         admission::{Class, Seat},
-        aggregate::{AggregateFilter, AggregateItem, Aggregation},
         digest::{BucketDigest, DigestFilter, Digesting},
         evaluate::Selecting,
         filter::{ScanFilter, TagFilter, TagTest},

@@ -1,5 +1,4 @@
-//! The read path: scans, selections and lists of names, and the aggregates and digests that build
-//! on them.
+//! The read path: scans, selections and lists of names, and the digests that build on them.
 //!
 //! A batch is *fresh* while it is only in memory, as in a memtable, and a *fold* flushes such
 //! batches to a sorted *run*. A read works in *steps* of at most one LMDB transaction, and returns
@@ -19,8 +18,8 @@
 //!   blocks, and [`selections`] keeps what the tag index has found for later pages.
 //! - A [`scan`] returns the scanner's rows for a [`filter`]. [`digest`] and [`repair_scan`] build
 //!   on scans, and [`fold_first`].
-//! - [`evaluate`] and [`aggregate`] feed the scanner's rows to an evaluator, or a [`field_summary`]
-//!   in their place. [`window_cache`] keeps what selections have computed from blocks.
+//! - [`evaluate`] feeds the scanner's rows to an evaluator, or a [`field_summary`] in their place.
+//!   [`window_cache`] keeps what selections have computed from blocks.
 //! - [`list`] reads only [`fresh_keys`], stored keys and the tag index, and [`time_range`] only the
 //!   state record. [`first_key`] reports where a read of a shard would begin, mostly from memory.
 //!   [`usage`] reads keys and the headers of blocks.
@@ -28,7 +27,6 @@
 pub(super) mod access;
 mod active_series;
 pub(super) mod admission;
-pub(super) mod aggregate;
 pub(super) mod block_cache;
 mod concurrent;
 pub(super) mod digest;

@@ -20,8 +20,8 @@ use quorate_protocol::{
     id::{DatabaseId, MetaIndex, PolicyId, ShardId},
     map::ClusterMap,
     message::{
-        Aggregate, Digest, Failure, Follow, Gather, GrantList, Grants, HintFate, List, ListUnion,
-        Mark, Measure, MetaGet, MetaSync, MetaWatch, Ping, Propose, Recheck, Scan, Select, Write,
+        Digest, Failure, Follow, Gather, GrantList, Grants, HintFate, List, ListUnion, Mark,
+        Measure, MetaGet, MetaSync, MetaWatch, Ping, Propose, Recheck, Scan, Select, Write,
     },
     shell,
 };
@@ -230,10 +230,6 @@ fn touches(rule: &Rule, request: &Frame) -> Result<Option<RequestScope>, Denied>
         (_, Measure::OP) => {
             let measure: Measure = request.message()?;
             shards(measure.meta_index, measure.shards)
-        }
-        (_, Aggregate::OP) => {
-            let aggregate: Aggregate = request.message()?;
-            shards(aggregate.meta_index, vec![aggregate.shard])
         }
         (_, Digest::OP) => {
             let digest: Digest = request.message()?;

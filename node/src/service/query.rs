@@ -1,5 +1,5 @@
-//! Answers reads of a shard: scans, selections, lists, aggregates, digests, verifications. This
-//! file has the checks that they share, and each kind of read has its own submodule.
+//! Answers reads of a shard: scans, selections, lists, digests and verifications. This file has
+//! the checks that they share, and each kind of read has its own submodule.
 //!
 //! Invariants: an answer that ends without a failure is complete. Every answer comes from an owner,
 //! by a map that is at least as new as the reader's. If stored data is damaged, the answer is `Io`,
@@ -11,7 +11,6 @@
 //! A shard's *epoch* grows when its owners change. A *seat* is a read's admission to the node's
 //! memory for reads; see `query/stream.rs`.
 
-mod aggregate;
 mod compare;
 mod digest;
 mod gather;
@@ -66,7 +65,7 @@ impl NodeServices {
             return Err(self.cx.failure(Code::Io, why));
         }
         if let Err(failure) = self.cx.owned(shard, index).await {
-            // Released clients look up the current owners only after a `StaleEpoch`.
+            // Clients look up the current owners only after a `StaleEpoch`.
             self.in_epoch(shard, epoch.filter(|_| failure.code == Code::NotOwner))?;
             return Err(failure);
         }

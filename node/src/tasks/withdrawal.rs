@@ -34,9 +34,9 @@ use quorate_protocol::{
     frame::Message,
     id::NodeId,
     message::{
-        Aggregate, CheckPassword, Compare, Deliver, Digest, DiskVitals, Failure, Gather, Ingest,
-        List, ListDefinitions, ListUnion, Mark, Measure, Notice, Pull, ReadImage, Scan, Select,
-        Span, Tokens, Vitals, Write,
+        CheckPassword, Compare, Deliver, Digest, DiskVitals, Failure, Gather, Ingest, List,
+        ListDefinitions, ListUnion, Mark, Measure, Notice, Pull, ReadImage, Scan, Select, Span,
+        Tokens, Vitals, Write,
     },
 };
 use tokio::time::{Instant, sleep};
@@ -306,7 +306,6 @@ const fn reads_points(op: u16) -> bool {
             | List::OP
             | ListUnion::OP
             | Gather::OP
-            | Aggregate::OP
             | Measure::OP
             | Digest::OP
             | Compare::OP

@@ -1,4 +1,4 @@
-//! The encoding of an answer to an aggregate request: the windows of one field of one series.
+//! The encoding of the windows of one field of one series, within the answer to a selection.
 //!
 //! Invariant: everything that decodes follows all rules of `SPEC.md`. Windows ascend and contain
 //! their times. Counts are not 0. The least value is not above the greatest. The sum of integers is
@@ -17,8 +17,6 @@ use crate::{
     schema::FieldType,
 };
 
-/// The version of the format.
-const FORMAT: u8 = 1;
 /// The minimum encoded size of a window in bytes: one each for its start, count, first time and
 /// value.
 const MIN_WINDOW_BYTES: usize = 4;
@@ -40,22 +38,9 @@ pub struct FieldWindows {
 
 #[doc(hidden)]
 impl FieldWindows {
-    /// Appends the encoded windows to `out`, with the series key and a checksum.
+    /// Appends the field and its windows to `out`. The series key is left out, because an answer
+    /// has it only once for all fields.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let at = out.len();
-        out.extend_from_slice(&[0; 4]);
-        out.push(FORMAT);
-        put_bytes(out, &self.key);
-        self.encode_without_key(out);
-        let checksum = crc32fast::hash(out.get(at + 4..).unwrap_or_default());
-        if let Some(head) = out.get_mut(at..at + 4) {
-            head.copy_from_slice(&checksum.to_le_bytes());
-        }
-    }
-
-    /// Appends the field and its windows without the series key. This is for a message that has the
-    /// key only once for all fields of the series.
-    pub(crate) fn encode_without_key(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.field.0.to_le_bytes());
         put_bytes(out, &self.name);
         out.push(self.kind as u8);
@@ -71,26 +56,11 @@ impl FieldWindows {
         }
     }
 
-    /// Decodes the windows, and checks the checksum and every rule of the format.
+    /// Decodes the windows of the series `key`, and checks every rule of the format.
     ///
     /// # Errors
-    /// The bytes are damaged, or break a rule of the format.
-    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(bytes);
-        let checksum = reader.u32()?;
-        if crc32fast::hash(bytes.get(4..).unwrap_or_default()) != checksum {
-            return Err(DecodeError::BadChecksum);
-        }
-        match reader.u8()? {
-            FORMAT => {}
-            other => return Err(DecodeError::UnknownFormat(other.into())),
-        }
-        let key = name(&mut reader)?;
-        Self::decode_without_key(key, reader.rest())
-    }
-
-    /// Reads back what [`Self::encode_without_key`] wrote.
-    pub(crate) fn decode_without_key(key: Bytes, bytes: &[u8]) -> Result<Self, DecodeError> {
+    /// The bytes break a rule of the format.
+    pub fn decode(key: Bytes, bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let field = FieldId(reader.u32()?);
         let name = name(&mut reader)?;
@@ -121,7 +91,7 @@ impl FieldWindows {
 fn name(reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
     match reader.bytes()? {
         name if (1..=MAX_KEY_LEN).contains(&name.len()) => Ok(Bytes::copy_from_slice(name)),
-        _ => Err(DecodeError::Invalid("a key or a name is empty or too long")),
+        _ => Err(DecodeError::Invalid("a name is empty or too long")),
     }
 }
 

@@ -118,24 +118,17 @@ proptest! {
     }
 
     #[test]
-    fn windows_read_back_and_no_damage_goes_unnoticed(
-        (times, column) in column(), every in 0_u64..100, bit: usize,
-    ) {
+    fn windows_read_back((times, column) in column(), every in 0_u64..100) {
         let windows = windows_of(&times, &column, Windows::new(every));
         let entry = FieldWindows {
             key: "m,a=b".into(), field: column.field, name: "f".into(), kind: column.kind(), windows,
         };
         let mut bytes = vec![1, 2];
         entry.encode(&mut bytes);
-        let mut bytes = bytes.split_off(2);
-        prop_assert_eq!(FieldWindows::decode(&bytes), Ok(entry));
-        let bit = bit % (bytes.len() * 8);
-        bytes[bit / 8] ^= 1 << (bit % 8);
-        prop_assert!(FieldWindows::decode(&bytes).is_err());
+        prop_assert_eq!(FieldWindows::decode(entry.key.clone(), &bytes[2..]), Ok(entry));
     }
 
-    /// Changed bytes under a correct checksum never cause a panic, and any bytes that decode are
-    /// the canonical encoding.
+    /// Changed bytes never cause a panic, and any bytes that decode are the canonical encoding.
     #[test]
     fn any_bytes_are_safe(
         (times, column) in column(), every in 0_u64..100, at: usize, byte: u8, cut: usize,
@@ -146,14 +139,12 @@ proptest! {
         };
         let mut bytes = Vec::new();
         entry.encode(&mut bytes);
-        let at = 4 + at % (bytes.len() - 4);
+        let at = at % bytes.len();
         bytes[at] = byte;
         if cut % 3 == 0 {
-            bytes.truncate(5 + cut % (bytes.len() - 4));
+            bytes.truncate(1 + cut % bytes.len());
         }
-        let checksum = crc32fast::hash(&bytes[4..]);
-        bytes[..4].copy_from_slice(&checksum.to_le_bytes());
-        if let Ok(read) = FieldWindows::decode(&bytes) {
+        if let Ok(read) = FieldWindows::decode(entry.key, &bytes) {
             let mut again = Vec::new();
             read.encode(&mut again);
             prop_assert_eq!(again, bytes);

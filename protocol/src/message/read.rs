@@ -63,46 +63,6 @@ pub struct Rows {
     pub complete: bool,
 }
 
-/// Asks for the aggregates of one shard by time window. The series, fields and times are selected
-/// as in a [`Scan`]. Op `0x0031`, on its own stream.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Aggregate {
-    /// The shard.
-    pub shard: ShardId,
-    /// The metadata index of the reader's map.
-    pub meta_index: MetaIndex,
-    /// The unescaped name of one measurement, or `None` for all.
-    pub measurement: Option<Bytes>,
-    /// Conditions on tags.
-    pub tags: Vec<TagMatch>,
-    /// Unescaped names of fields; empty for all.
-    pub fields: Vec<Bytes>,
-    /// The start of the time range, in ns.
-    pub from: i64,
-    /// The end of the time range (exclusive), in ns; `i64::MAX` for no end.
-    pub to: i64,
-    /// The length of each window in ns, or 0 for a single window over all times. Windows are
-    /// aligned like shard groups.
-    pub every: u64,
-    /// The last key of the previous page. Only series whose key sorts after it are returned.
-    pub after: Option<Bytes>,
-    /// The page size in payload bytes, or 0 for no limit. A page ends with the series that reaches
-    /// this size.
-    pub limit: u32,
-}
-
-/// A frame of the answer to [`Aggregate`]. Each entry of the payload is
-/// `u32 length | field windows`. Entries are ordered by (series key, field, type). If a series has
-/// very many windows, its entries are repeated for successive time ranges. The last frame has no
-/// MORE flag.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Aggregated {
-    /// The number of entries in the payload.
-    pub entries: u32,
-    /// Set in the last frame if the shard has no more series. Otherwise only this page has ended.
-    pub complete: bool,
-}
-
 /// Asks for the digests of what a shard holds, per bucket of time. Op `0x0032`, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {

@@ -83,7 +83,7 @@ impl SeriesAnswer {
                 let mut encoded = Vec::new();
                 for field in fields {
                     encoded.clear();
-                    field.encode_without_key(&mut encoded);
+                    field.encode(&mut encoded);
                     put_bytes(out, &encoded);
                 }
             }
@@ -186,7 +186,7 @@ impl EncodedAnswer {
         let mut reader = Reader::new(&self.content);
         let mut fields: Vec<FieldWindows> = Vec::new();
         while reader.remaining() > 0 {
-            fields.push(FieldWindows::decode_without_key(self.key.clone(), reader.bytes()?)?);
+            fields.push(FieldWindows::decode(self.key.clone(), reader.bytes()?)?);
         }
         if !fields.is_sorted_by(|one, next| (one.field, one.kind) < (next.field, next.kind)) {
             return Err(DecodeError::Invalid("the fields of an answer are not sorted"));

@@ -369,28 +369,6 @@ pub(crate) fn cases() -> Vec<Case> {
         ),
         case("rows", 11, Rows { entries: 1, complete: true }, b"<rows>"),
         case(
-            "aggregate",
-            17,
-            Aggregate {
-                shard: ShardId(7),
-                meta_index: MetaIndex(12),
-                measurement: Some(Bytes::from_static(b"cpu")),
-                tags: vec![TagMatch {
-                    key: Bytes::from_static(b"host"),
-                    values: vec![],
-                    pattern: Some("^a".to_owned()),
-                }],
-                fields: vec![Bytes::from_static(b"v")],
-                from: -1,
-                to: i64::MAX,
-                every: 3_600_000_000_000,
-                after: None,
-                limit: 4096,
-            },
-            b"",
-        ),
-        case("aggregated", 17, Aggregated { entries: 1, complete: false }, b"<windows>"),
-        case(
             "digest",
             18,
             Digest {

@@ -17,10 +17,10 @@ use quorate_protocol::{
     id::{MetaIndex, ShardId, Version},
     map::ClusterMap,
     message::{
-        Aggregate, CheckPassword, Digest, Follow, Gather, Grants, HintFate, Hints, List,
-        ListDefinitions, ListDrops, ListMoves, ListUnion, Mark, Marks, Measure, MetaGet, MetaSync,
-        MetaWatch, Ping, Probe, Propose, Question, ReadClock, ReadTimes, ReadVitals, Recheck,
-        ReportLoss, Scan, Select, Shards, Status, Survey, Tokens, Write,
+        CheckPassword, Digest, Follow, Gather, Grants, HintFate, Hints, List, ListDefinitions,
+        ListDrops, ListMoves, ListUnion, Mark, Marks, Measure, MetaGet, MetaSync, MetaWatch, Ping,
+        Probe, Propose, Question, ReadClock, ReadTimes, ReadVitals, Recheck, ReportLoss, Scan,
+        Select, Shards, Status, Survey, Tokens, Write,
     },
     schema::FieldType,
     select::{Condition, Listed, Selection},
@@ -39,7 +39,6 @@ pub(super) enum Attempt {
     Hint,
     Mark,
     Scan,
-    Aggregate,
     Digest,
     Recheck,
     Select,
@@ -65,7 +64,6 @@ const fn attempts_of_op(rule: &Rule) -> &'static [Attempt] {
         Write::OP => &[Attempt::Write, Attempt::Hint],
         Mark::OP => &[Attempt::Mark],
         Scan::OP => &[Attempt::Scan],
-        Aggregate::OP => &[Attempt::Aggregate],
         Digest::OP => &[Attempt::Digest],
         Recheck::OP => &[Attempt::Recheck],
         Select::OP => &[Attempt::Select],
@@ -129,7 +127,7 @@ impl Attempt {
             Self::Write | Self::Hint | Self::Mark => true,
             Self::Groups | Self::ForwardedGroups | Self::GrownGroups => true,
             Self::Fields | Self::PolicyFields => true,
-            Self::Scan | Self::Aggregate | Self::Digest | Self::Recheck | Self::Select => false,
+            Self::Scan | Self::Digest | Self::Recheck | Self::Select => false,
             Self::List | Self::Follow | Self::Gather | Self::ListUnion | Self::Measure => false,
         }
     }
@@ -170,7 +168,6 @@ impl Attempt {
             Self::Mark => ask(connection, &Mark { shard, owner: node, from: 0, to: 1 }, none).await,
 
             Self::Scan => ask(connection, &scan(shard, meta_index), none).await,
-            Self::Aggregate => ask(connection, &aggregate(shard, meta_index), none).await,
 
             Self::Digest => {
                 let up_to = Version(u64::MAX);
@@ -243,21 +240,6 @@ fn scan(shard: ShardId, meta_index: MetaIndex) -> Scan {
         after: None,
         limit: 10,
         rows: 10,
-    }
-}
-
-fn aggregate(shard: ShardId, meta_index: MetaIndex) -> Aggregate {
-    Aggregate {
-        shard,
-        meta_index,
-        measurement: None,
-        tags: vec![],
-        fields: vec![],
-        from: 0,
-        to: 1,
-        every: 1,
-        after: None,
-        limit: 10,
     }
 }
 

@@ -122,7 +122,7 @@ messages! {
     Delete Deleted ListDeletions DeletionList ReadVersion VersionRead ListDrops DropList
     ListNewDeletions NewDeletions
     MetaGet MetaState Propose Proposed Join Joined MetaWatch MetaChanged Grants GrantList Tokens TokenList Scan
-    message::Rows Aggregate Aggregated Digest Digested Verify Verified Shards ShardList Follow Followed
+    message::Rows Digest Digested Verify Verified Shards ShardList Follow Followed
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
     RaftVoters RaftVoting Status NodeStatus
     Hints HintList HintsDo HintsDone Marks MarkList HintsVerify HintsVerified Survey Surveyed
@@ -206,10 +206,10 @@ pub fn rows() -> Target {
                     assert_eq!(Rows::decode(&block).unwrap(), rows);
                 }
 
-                if let Ok(windows) = FieldWindows::decode(input) {
+                if let Ok(windows) = FieldWindows::decode("m".into(), input) {
                     let mut bytes = Vec::new();
                     windows.encode(&mut bytes);
-                    assert_eq!(FieldWindows::decode(&bytes).unwrap(), windows);
+                    assert_eq!(FieldWindows::decode("m".into(), &bytes).unwrap(), windows);
                 }
 
                 let entry = EncodedAnswer::parse(&Bytes::copy_from_slice(input));

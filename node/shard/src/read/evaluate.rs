@@ -174,7 +174,7 @@ fn scope_of(evaluator: &Evaluator) -> ScanScope {
 }
 
 /// Feeds one series after another to an evaluator.
-pub(super) struct EvaluatorDriver {
+struct EvaluatorDriver {
     evaluator: Evaluator,
     mode: EvaluationMode,
 }
@@ -189,20 +189,12 @@ enum EvaluationMode {
 }
 
 impl EvaluatorDriver {
-    pub(super) fn new(evaluator: Evaluator) -> Self {
+    fn new(evaluator: Evaluator) -> Self {
         let mode = match Reducer::new(&evaluator) {
             Some(reducer) => EvaluationMode::Grouped(Box::new(reducer)),
             None => EvaluationMode::BySeries(None),
         };
         Self { evaluator, mode }
-    }
-
-    /// The evaluator of the current series. Grouped output has none.
-    pub(super) fn series(&mut self) -> Option<&mut SeriesEvaluator> {
-        match &mut self.mode {
-            EvaluationMode::BySeries(series) => series.as_mut(),
-            EvaluationMode::Grouped(_) => None,
-        }
     }
 
     /// The reducer, if the output is grouped.
@@ -214,7 +206,7 @@ impl EvaluatorDriver {
     }
 
     /// Begins a series, and returns whether summaries may replace its rows.
-    pub(super) fn begin(&mut self, key: Bytes) -> bool {
+    fn begin(&mut self, key: Bytes) -> bool {
         match &mut self.mode {
             EvaluationMode::BySeries(series) => {
                 *series = self.evaluator.begin(key);
@@ -225,7 +217,7 @@ impl EvaluatorDriver {
     }
 
     /// Adds a piece to the current series, and returns whether more are wanted.
-    pub(super) fn push(&mut self, piece: ScanPiece) -> bool {
+    fn push(&mut self, piece: ScanPiece) -> bool {
         match &mut self.mode {
             EvaluationMode::BySeries(None) => false,
             EvaluationMode::BySeries(Some(series)) => {

@@ -26,7 +26,6 @@ use super::{
     field_summary::FieldSummary,
     fresh_index::SeriesKeyRange,
     fresh_rows::{FreshRowCollector, FreshRows, FreshSeries},
-    memory::ReadMemory,
     paged::{PagedRead, StepOutput, SteppedRead},
     scope::ScanScope,
     stored::{DECODED_SIZE_RATIO, DecodedBlocks, StoredRowReader, StoredWindow, WindowChunk},
@@ -158,10 +157,6 @@ impl ReadStart {
 
     pub(super) fn config(&self) -> &Config {
         &self.access.store.config
-    }
-
-    pub(super) fn memory(&self) -> &ReadMemory {
-        self.access.store.reads()
     }
 
     /// Turns this read into a scanner that passes the rows to `consumer`.

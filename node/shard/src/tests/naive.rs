@@ -37,7 +37,6 @@ pub(crate) fn tiny() -> Config {
         merge_runs: 2,
         scan_bytes: 300,
         series_cache_bytes: 1 << 10,
-        aggregate_partials: 4,
         ..Config::default()
     }
 }

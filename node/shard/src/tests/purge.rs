@@ -25,7 +25,7 @@ use super::{
     support::*,
 };
 use crate::{
-    AggregateFilter, Config, DigestFilter, ScanFilter, SeriesRows, ShardError, ShardStore,
+    Config, DigestFilter, ScanFilter, SeriesRows, ShardError, ShardStore,
     compact::purge::MAX_COPY_ROUNDS,
     executor::Executor,
     fault::{Fault, Step},
@@ -406,10 +406,8 @@ fn statistics_answer_for_other_series_at_once_and_for_all_after_the_purge() {
     fold(&store, SHARD).unwrap();
     let decoded = || {
         let recorder = PrometheusBuilder::new().build_recorder();
-        let counts: Vec<u64> = metrics::with_local_recorder(&recorder, || {
-            let all = store.aggregate(SHARD, AggregateFilter::default()).unwrap();
-            all.map(|field| field.unwrap().windows[0].1.count).collect()
-        });
+        let counts: Vec<u64> =
+            metrics::with_local_recorder(&recorder, || super::select::counts(&store));
         assert_eq!(counts, [1_200, 1_100, 1_200]);
         let text = recorder.handle().render();
         let count =

@@ -11,8 +11,8 @@ use quorate_protocol::{
     point::Value,
     rows::Rows,
     select::{
-        Comparison, Condition, Evaluator, Grid, Grouping, Output, Pick, Reducer, Selection,
-        Selector, SeriesAnswer,
+        Comparison, Condition, Content, Evaluator, Grid, Grouping, Output, Pick, Reducer,
+        Selection, Selector, SeriesAnswer,
     },
 };
 
@@ -68,6 +68,16 @@ pub(super) fn answers(
     after: Option<Bytes>,
 ) -> Vec<SeriesAnswer> {
     pages(store, evaluator, after).into_iter().flatten().map(Result::unwrap).collect()
+}
+
+/// The number of values in the first field of each series, as a selection aggregates them.
+pub(super) fn counts(store: &ShardStore) -> Vec<u64> {
+    let selection = Selection { output: Output::Windows(Grid::WHOLE), ..Selection::default() };
+    let count = |answer: SeriesAnswer| match answer.content {
+        Content::Windows(fields) => fields[0].windows[0].1.count,
+        Content::Rows(_) => panic!("windows were asked for"),
+    };
+    answers(store, &Evaluator::new(selection).unwrap(), None).into_iter().map(count).collect()
 }
 
 /// The answers of a selection that pauses wherever it can, and the number of its time slices.

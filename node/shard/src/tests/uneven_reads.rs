@@ -1,12 +1,13 @@
 //! Reads of uneven rows give items that fit into frames, and the answers that the joined rows give.
 
+use std::ops::Range;
+
 use quorate_protocol::{
-    aggregate::Windows,
     batch::{Batch, EncodedBatch, PartHeader, Selection as Parts, encode_part},
     frame::MAX_PAYLOAD,
     id::{FieldId, Version},
     point::{MAX_STRING_LEN, Point},
-    select::{Evaluator, Grid, Grouping, Output, Pick, Selection, Selector},
+    select::{self, Evaluator, Grid, Grouping, Output, Pick, Selection, Selector},
 };
 
 use super::{
@@ -15,7 +16,7 @@ use super::{
         Content, Journal, SHARD, add_rows, assert_content, batch, cell, fold, open, scratch,
     },
 };
-use crate::{AggregateFilter, Config, ScanFilter, TimeSlice};
+use crate::{Config, ScanFilter, TimeSlice};
 
 /// A string for each time, field and length.
 fn texts(version: u64, values: impl IntoIterator<Item = (i64, u32, usize)>) -> EncodedBatch {
@@ -59,13 +60,20 @@ fn long_strings_among_short_ones_are_read_in_items_that_fit_into_frames() {
                 assert_content(&found, &journal.content(SHARD));
             }
 
-            let filter = AggregateFilter { windows: Windows::new(1), ..AggregateFilter::default() };
+            // An answer that was cut names the times that remain.
+            let mut rest = Some(i64::MIN..i64::MAX);
             let mut windows = 0;
-            for item in store.aggregate(SHARD, filter).unwrap().map(Result::unwrap) {
+            while let Some(Range { start: from, end: to }) = rest {
+                let output = Output::Windows(Grid::new(1, 0));
+                let selection = Selection { output, from, to, ..Selection::default() };
+                let answer = answers(&store, &Evaluator::new(selection).unwrap(), None).remove(0);
                 let mut entry = Vec::new();
-                item.encode(&mut entry);
-                assert!(entry.len() < MAX_PAYLOAD * 3 / 4);
-                windows += item.windows.len();
+                answer.encode(&mut entry);
+                assert!(entry.len() < MAX_PAYLOAD);
+
+                let select::Content::Windows(fields) = answer.content else { panic!("rows") };
+                windows += fields.iter().map(|field| field.windows.len()).sum::<usize>();
+                rest = answer.rest;
             }
             assert_eq!(windows, 1_005);
 

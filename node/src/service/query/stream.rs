@@ -28,12 +28,9 @@ const SEAT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The bytes of frames that may wait for the reader without a seat or a lease.
 const UNLEASED_BYTES: usize = 16 << 10;
 
-/// A read that the store performs page by page.
+/// A read that the store performs page by page, and that can begin again after any entry.
 pub(super) trait PageSource: Send + 'static {
     type Entry: PageEntry;
-
-    /// Whether the read can begin again after any entry.
-    const CAN_CONTINUE: bool = true;
 
     /// Reads the next entries. This call blocks.
     fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<Self::Entry, ScanError>>;
@@ -156,10 +153,9 @@ impl NodeServices {
                 }
             })?;
 
-            // A read gives up its seat when its page has ended, or when it may not stay and can
-            // continue later. The lease must cover its unsent frames first.
-            let can_leave = R::CAN_CONTINUE || end.is_some();
-            let must_leave = end.is_some() || (can_leave && !seat.may_stay());
+            // A read gives up its seat when its page has ended, or when it may not stay. The lease
+            // must cover its unsent frames first.
+            let must_leave = end.is_some() || !seat.may_stay();
             // Joined entries are sent at once, because the reader can process a partial frame.
             let is_joined = R::Entry::FRAMING == Framing::Joined;
             let frames = work.page.frames::<R::Entry>(end.is_none() && (is_joined || must_leave));
@@ -185,7 +181,7 @@ impl NodeServices {
                     Err(_) if seat.is_taken() => seat.waited(SEAT_CHECK_INTERVAL),
                     Err(_) => continue,
                 }
-                if can_leave && !seat.may_stay() && unsent.cover(bytes) {
+                if !seat.may_stay() && unsent.cover(bytes) {
                     work.leave(seat);
                 }
             }
