@@ -52,7 +52,7 @@ pub use quorate_protocol::{
     change::{Change, Outcome, PolicyChange, PolicySpec},
     deletion::Deletion,
     map::{Draining, MoveReason, MoveStep, Wish},
-    message::{Conversion, Image, MovePlan, NodeForecast, PlannedMove, Spanned},
+    message::{Image, MovePlan, NodeForecast, PlannedMove, Spanned},
     restore::Metadata,
     token::TokenHash,
 };

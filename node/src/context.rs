@@ -7,7 +7,6 @@
 
 pub(crate) mod audit;
 pub(crate) mod author;
-pub(crate) mod formats;
 pub(crate) mod held_groups;
 pub(crate) mod peer_health;
 pub(crate) mod shard_weights;

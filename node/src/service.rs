@@ -5,7 +5,6 @@
 //! request does not cancel it. A client that gives up therefore leaves nothing half done.
 
 mod change;
-mod convert;
 mod current;
 pub(crate) mod definitions;
 mod delete;

@@ -62,7 +62,7 @@ pub use self::{
     evaluated_reads::{List, Names, Select, Selected},
     fence::{Fence, Fenced},
     follow::{Bodies, Follow, FollowShard, Followed, MAX_FOLLOWED},
-    format::{CheckFormat, Conversion, ConvertShard, FormatChecked, ShardConverted},
+    format::{CheckFormat, FormatChecked},
     gather::{Gather, Gathered, Question},
     grants::{GrantList, Grants},
     hints::{
@@ -241,7 +241,6 @@ ops! {
     0x0074 WriteImage => ImageWritten: Repair, Counted, Queried, Admins, None;
     0x0075 InstallImage => ImageInstalled: Repair, Unused, Queried, Admins, None;
     0x0076 Ingest => Ingested: Repair, Counted, Queried, Admins, None;
-    0x0077 ConvertShard => ShardConverted: Repair, Unused, Queried, Admins, None;
     0x0078 CheckFormat => FormatChecked: Control, Unused, Once, Admins, None;
     0x0079 ListUnion => UnionNames: Read, Unused, Queried, Readers, Shard;
     0x0080 KeepTurn => TurnKept: Control, Counted, Once, Admins, None;

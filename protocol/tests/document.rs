@@ -51,7 +51,7 @@ messages! {
     KeepTurn TurnKept ReadCheckpoint CheckpointRead ListArrivedTimes ArrivedTimesList
     ReadHandover HandoverRead
     Relay Relayed Probe Probed DialBack DialledBack SearchFields FieldsSearched
-    ConvertShard ShardConverted CheckFormat FormatChecked
+    CheckFormat FormatChecked
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
     RaftVoters RaftVoting Status NodeStatus Hints HintList HintsDo HintsDone Marks MarkList
     HintsVerify HintsVerified Survey Surveyed Recover Recovery Contact Contacted Failure

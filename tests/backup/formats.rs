@@ -1,12 +1,12 @@
 //! Shards of format 2: how their files and their sparse rows are copied, backed up and restored.
 //!
-//! Only earlier releases write format 1, so `compatibility::releases` converts their archives.
+//! Only earlier releases write format 1, so `compatibility::releases` tests it with their files.
 
 use std::fs;
 
 use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
-use quorate_client::{Client, Level, Point, WriteOptions, admin::Conversion, error::Code};
+use quorate_client::{Client, Level, Point, WriteOptions, error::Code};
 use quorate_protocol::{
     hash::Slice,
     id::{NodeId, ShardId},
@@ -59,8 +59,6 @@ fn new_shards_have_format_2_and_travel_as_files() {
         wait_finished(&client).await;
         let shard = newest_shard(&client);
         let all = lines(&client, DATABASE).await;
-        let conversion = client.admin().convert_shard(shard, NODES[0], TIME_LIMIT).await;
-        assert_eq!(conversion.unwrap(), Conversion::NotNeeded);
         let later = client.admin().check_shard_format(3, None).await.unwrap_err();
         assert_eq!(later.code(), Code::Unsupported);
 

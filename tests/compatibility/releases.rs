@@ -43,6 +43,13 @@ fn unpack(archive: &Path) -> TempDir {
     root
 }
 
+/// Runs a command that must succeed, and returns its output.
+async fn succeed(cluster: &Processes, words: &[&str]) -> String {
+    let ended = cluster.quorate(words).await;
+    assert_eq!(ended.code, Some(0), "{words:?}: {}", ended.stderr);
+    ended.stdout
+}
+
 /// Compares the output of `quorate export` with a file of the archive. `words` begin with the
 /// database, and mean its default policy unless they name one.
 async fn check_export(cluster: &Processes, words: &[&str], expected: &str) {
@@ -175,52 +182,36 @@ fn the_data_of_ad405003_opens_whole_with_its_users_queries_and_types() {
     real(async { check_with_definitions(&reopen("ad405003").await).await });
 }
 
-/// Converts the finished shards, and checks that every replica exports what it did before.
-async fn check_conversion(cluster: &Processes) {
-    let before = cluster.quorate(&["export", "metrics"]).await.stdout;
-    std::fs::write(cluster.root().join("before.lp"), before).unwrap();
-    let backup = cluster.root().join("both-formats");
-    let backup = backup.to_str().unwrap();
-    let succeed = async |words: &[&str]| {
-        let ended = cluster.quorate(words).await;
-        assert_eq!(ended.code, Some(0), "{ended:?}");
+/// Adds a snapshot to the archive's backup, whose images have format 1, and restores that snapshot.
+async fn check_later_backup(cluster: &Processes) {
+    let backup = cluster.root().join("backup");
+    let images = || -> BTreeSet<_> {
+        let files = std::fs::read_dir(backup.join("data")).unwrap();
+        let paths = files.map(|file| file.unwrap().path());
+        paths.filter(|path| path.extension().is_some_and(|kind| kind == "image")).collect()
     };
-    succeed(&["backup", backup, "--database", "metrics"]).await;
+    let released = images();
+    let expected = succeed(cluster, &["export", "metrics", "--rp", "default"]).await;
+    std::fs::write(cluster.root().join("later.lp"), expected).unwrap();
 
-    let ended = cluster.quorate(&["shard", "convert", "--json"]).await;
-    assert_eq!(ended.code, Some(0), "{ended:?}");
-    let copies = ended.stdout.lines().map(|line| serde_json::from_str(line).unwrap());
-    let mut converted: Vec<serde_json::Value> = copies.collect();
-    converted.retain(|copy| copy["outcome"] == "converted");
-    assert!(!converted.is_empty(), "{ended:?}");
-    for copy in converted {
-        let marker =
-            format!("data-{}/shards/{}/format", copy["node"].as_str().unwrap(), copy["shard"]);
-        assert_eq!(std::fs::read(cluster.root().join(marker)).unwrap()[8], 2, "{copy}");
-    }
-    for node in ["n1", "n2", "n3"] {
-        check_export(cluster, &["metrics", "--node", node], "before.lp").await;
-        check_export(cluster, &["events", "--node", node], "events.lp").await;
-    }
-    check_export(cluster, &["metrics", "--rp", "weekly"], "weekly.lp").await;
-    let again = cluster.quorate(&["shard", "convert"]).await;
-    assert!(again.code == Some(0) && again.stdout.starts_with("converted 0 copies"), "{again:?}");
+    // After the prune, only the files of the new snapshot are left.
+    let directory = backup.to_str().unwrap();
+    succeed(cluster, &["backup", directory]).await;
+    succeed(cluster, &["backup", "prune", directory, "--keep", "1", "--yes"]).await;
+    assert!(!images().is_disjoint(&released), "no image was reused");
 
-    // The next snapshot builds on the files from before the conversion.
-    succeed(&["backup", backup, "--database", "metrics"]).await;
-    succeed(&["restore", backup, "--database", "metrics", "--as", "converted"]).await;
-    check_export(cluster, &["converted"], "before.lp").await;
-    succeed(&["db", "drop", "converted", "--yes"]).await;
+    succeed(cluster, &["restore", directory, "--database", "metrics", "--as", "later"]).await;
+    check_export(cluster, &["later"], "later.lp").await;
 }
 
 #[test]
 #[ignore = "slow"]
-fn the_data_of_2d010386_opens_whole_with_its_users_queries_and_types_and_is_converted() {
+fn the_data_of_2d010386_opens_whole_and_a_later_backup_reuses_its_images() {
     // It does the work of two tests on one cluster, which takes long to start.
     real_within(std::time::Duration::from_secs(300), async {
         let cluster = reopen("2d010386").await;
-        check_conversion(&cluster).await;
         check_with_definitions(&cluster).await;
+        check_later_backup(&cluster).await;
     });
 }
 

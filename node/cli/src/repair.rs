@@ -268,7 +268,7 @@ async fn hand_over_after_interrupt(
 }
 
 /// A progress bar over this many shards. It is hidden unless standard error is a terminal.
-pub(crate) fn progress_bar(shards: usize) -> ProgressBar {
+fn progress_bar(shards: usize) -> ProgressBar {
     let bar = ProgressBar::new(shards as u64);
     crate::progress::animate(&bar, "{bar:24} shards {pos}/{len}  {msg}  {elapsed}  left {eta}");
     bar

@@ -1,8 +1,7 @@
-//! `quorate shard`: lists shards, compares their copies, and checks and converts their files.
+//! `quorate shard`: lists shards, compares their copies, and checks their files.
 //!
 //! Invariant: none of these commands changes a value.
 
-mod convert;
 mod digest;
 mod ls;
 pub(crate) mod selection;
@@ -13,7 +12,7 @@ use quorate_client::Env;
 
 use super::{connect::ConnectFlags, fail::Fail};
 
-/// List shards, compare their copies, and check or convert their files
+/// List shards, compare their copies, and check their files
 #[derive(Debug, Subcommand)]
 pub(crate) enum ShardCommand {
     /// List shards with their replicas and sizes
@@ -21,7 +20,6 @@ pub(crate) enum ShardCommand {
     Ls(ConnectFlags),
     Digest(digest::DigestArgs),
     Verify(verify::VerifyShardsArgs),
-    Convert(convert::ConvertArgs),
 }
 
 pub(crate) async fn run(command: ShardCommand, env: Env) -> Result<(), Fail> {
@@ -29,6 +27,5 @@ pub(crate) async fn run(command: ShardCommand, env: Env) -> Result<(), Fail> {
         ShardCommand::Ls(connect) => ls::run(connect, env).await,
         ShardCommand::Digest(args) => digest::run(args, env).await,
         ShardCommand::Verify(args) => verify::run(args, env).await,
-        ShardCommand::Convert(args) => convert::run(args, env).await,
     }
 }

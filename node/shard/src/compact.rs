@@ -8,13 +8,13 @@
 //! rows, and [`prune`] removes them from large runs.
 //!
 //! A [`purge`] removes deleted values. Like a dense pass, it writes a new file, which begins as a
-//! [`draft`]. The [`reserve`] lets a purge empty a shard on a full disk. A dense pass can also
-//! [`convert`] a shard to the newest format.
+//! [`draft`]. The [`reserve`] lets a purge empty a shard on a full disk. [`convert`] checks a dense
+//! pass that rewrites runs of format 1.
 //!
 //! The [`watchdog`] reports jobs that hang, and [`refusals`] reports jobs that produce an
 //! unreadable block.
 
-pub(super) mod convert;
+mod convert;
 pub(super) mod cursor;
 pub(super) mod dense;
 pub(super) mod draft;

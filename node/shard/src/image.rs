@@ -22,7 +22,9 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 pub use self::receive::{ImageHome, Incoming};
 use super::{
     DigestFilter, ScanError, ShardError, ShardStore, StoreState, VerifyReport,
-    format::directory::io_error, store::slot::ShardStateSlot, verify::image::BlockCheck,
+    format::directory::{self, io_error},
+    store::slot::ShardStateSlot,
+    verify::image::BlockCheck,
 };
 use crate::lmdb;
 
@@ -31,6 +33,15 @@ const DATA_FILE: &str = "data.mdb";
 const HASHED_PIECE_BYTES: u64 = 1 << 20;
 
 impl ShardStore {
+    /// The format that a reader of the shard's file must support. It never decreases. If the
+    /// shard's format marker cannot be read, this returns the newest format.
+    #[boxed]
+    pub async fn format(&self, shard: ShardId) -> u32 {
+        let path = self.inner.open.path(shard);
+        let marked = self.inner.run_read(move || directory::format(&path)).await;
+        marked.ok().and_then(Result::ok).map_or(directory::FORMAT, |format| format.unwrap_or(1))
+    }
+
     /// Verifies and describes the file of a shard that has had its dense pass. Returns `None` if
     /// the shard has had no dense pass, if the file lacks some of the shard's rows or may hold
     /// deleted rows, or if it changes meanwhile.

@@ -58,7 +58,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -125,7 +125,6 @@ use self::{
 
 #[doc(hidden)]
 pub use self::{
-    compact::convert::Conversion,
     counters::{ShardSize, Stats},
     deletions::{DeletionSource, ShardDeletions, Unpurged},
     error::{AdmitError, ScanError, ShardGone},
@@ -210,8 +209,9 @@ struct StoreState {
     /// The sequence number of the last journal record that was passed to [`ShardStore::accept`].
     accepted: AtomicU64,
     highest_version: AtomicU64,
-    /// The version of the file format in which new runs are written.
-    format: AtomicU32,
+    /// Whether new runs have format 1, so that tests can make the files of earlier releases.
+    #[cfg(test)]
+    writes_format_1: AtomicBool,
     /// The maximum number of cells in a new block. Only tests lower it.
     max_block_cells: AtomicUsize,
     /// Tracks the blocks that were found to have too many cells, so that the node can act on them.
@@ -514,6 +514,16 @@ impl ShardStore {
 }
 
 impl StoreState {
+    /// The format of new runs.
+    #[cfg_attr(not(test), allow(clippy::unused_self, reason = "only tests have a choice"))]
+    fn new_format(&self) -> u32 {
+        #[cfg(test)]
+        if self.writes_format_1.load(Ordering::Relaxed) {
+            return 1;
+        }
+        FORMAT
+    }
+
     /// Runs the blocking work of a read while the disk watchdog times it.
     async fn run_read<T: Send + 'static>(
         &self,

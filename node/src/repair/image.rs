@@ -66,8 +66,8 @@ pub(super) async fn fill(
     Ok(matches!(stored[..], [Some(_)]) && are_equal(first, sources).await?)
 }
 
-/// Copies the source's file. Returns false if the source has no file in a format that all members
-/// can read, or if this node already has stored rows.
+/// Copies the source's file. Returns false if the source has no file in a format that this node can
+/// read, or if this node already has stored rows.
 async fn copy(source: &SourceReplica<'_>) -> Result<bool, ReconcileError> {
     let SourceReplica { repairs, shard, .. } = *source;
     if repairs.shards.has_runs(shard) {
@@ -76,8 +76,8 @@ async fn copy(source: &SourceReplica<'_>) -> Result<bool, ReconcileError> {
     let connection = Arc::clone(&source.connection);
     let index = repairs.cx.routing.index();
     let download = Download::begin(connection, shard, index).await?;
-    let is_allowed = |download: &Download| repairs.cx.check_format(download.format()).is_ok();
-    let Some(mut download) = download.filter(is_allowed) else { return Ok(false) };
+    let is_readable = |download: &Download| download.format() <= crate::shard::FORMAT;
+    let Some(mut download) = download.filter(is_readable) else { return Ok(false) };
 
     let image = *download.image();
     let replicas = &repairs.replicas;

@@ -14,7 +14,7 @@ use quorate_protocol::{
     id::{ClusterId, NodeId},
     message::{
         AcceptVersions, Arrivals, BeginUpload, CheckFormat, CheckPassword, ClockRead, ConfirmTime,
-        Contact, ConvertShard, Delete, Deliver, DescribeImage, DialBack, Failure, Fence,
+        Contact, Delete, Deliver, DescribeImage, DialBack, Failure, Fence,
         FormatChecked, Grants, HandOn, HintFate, HintsDo, HintsVerified, HintsVerify, Ingest,
         InstallImage, Join, KeepTurn, ListArrivedTimes, ListDefinitions, ListDeletions, ListDrops,
         ListMoves, ListNewDeletions, LoadRead, LossReported, MakeWish, Mark, MarkList, Marks,
@@ -283,11 +283,14 @@ pub(super) async fn dispatch(
         WriteImage::OP => answer!(WriteImage, |body| work.write_image(body, payload)),
         InstallImage::OP => answer!(InstallImage, |body| work.install_image(body)),
         Ingest::OP => answer!(Ingest, |body| work.ingest(body, payload)),
-        ConvertShard::OP => {
-            answer!(ConvertShard, |body| Box::pin(work.convert(body)).map_ok(without_payload))
-        }
         CheckFormat::OP => answer!(CheckFormat, |body| async move {
-            work.cx.check_format(body.format).map(|()| without_payload(FormatChecked {}))
+            let CheckFormat { format } = body;
+            if format > crate::shard::FORMAT {
+                let detail =
+                    format!("shards of format {format} need a later version; upgrade every node");
+                return Err(work.cx.failure(Code::Unsupported, detail));
+            }
+            Ok(without_payload(FormatChecked {}))
         }),
         Recover::OP => answer!(Recover, |body| async move {
             let task = Arc::clone(&work);

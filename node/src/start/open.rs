@@ -74,7 +74,6 @@ pub(super) async fn open(
         data.watch().clone(),
         key,
     )?;
-    shards.allow_format(crate::shard::FORMAT);
     shards.limit_reads(usize::try_from(config.limits.query_bytes).unwrap_or(usize::MAX));
 
     let mut before_replay = BeforeReplay::read(&data, &shards);

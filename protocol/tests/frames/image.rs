@@ -1,4 +1,4 @@
-//! The messages of backups, restores and conversions.
+//! The messages of backups and restores.
 
 use quorate_protocol::{
     id::{MetaIndex, ShardId, Version},
@@ -7,7 +7,7 @@ use quorate_protocol::{
 
 use super::{Case, case};
 
-pub(super) fn cases() -> [Case; 19] {
+pub(super) fn cases() -> [Case; 17] {
     let shard = ShardId(7);
     let meta_index = MetaIndex(12);
     let stamp = [1, 2, 3, 4, 5, 6, 7, 8];
@@ -16,7 +16,6 @@ pub(super) fn cases() -> [Case; 19] {
     let upload = 5;
     let image =
         Image { stamp, bytes, checksum, values: 2, digest: 9, highest_version: Version(100) };
-    let outcome = Conversion::Done { before: bytes, after: 4096 };
 
     [
         case("describe-image", 50, DescribeImage { shard, meta_index }, b""),
@@ -34,8 +33,6 @@ pub(super) fn cases() -> [Case; 19] {
         case("ingested", 55, Ingested {}, b""),
         case("meta-export", 56, MetaExport { meta_index }, b""),
         case("meta-exported", 56, MetaExported {}, b"<metadata>"),
-        case("convert-shard", 57, ConvertShard { shard, meta_index }, b""),
-        case("shard-converted", 57, ShardConverted { outcome }, b""),
         case("check-format", 58, CheckFormat { format: 2 }, b""),
         case("format-checked", 58, FormatChecked {}, b""),
     ]

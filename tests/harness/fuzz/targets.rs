@@ -136,7 +136,7 @@ messages! {
     KeepTurn TurnKept ReadCheckpoint CheckpointRead ListArrivedTimes ArrivedTimesList
     ReadHandover HandoverRead
     Relay Relayed Probe Probed DialBack DialledBack SearchFields FieldsSearched
-    ConvertShard ShardConverted CheckFormat FormatChecked
+    CheckFormat FormatChecked
     Cancel Failure
 }
 

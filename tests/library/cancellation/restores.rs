@@ -65,8 +65,6 @@ fn a_restore_whose_steps_are_cancelled_and_made_again_ends_with_one_whole_copy()
             let check = async || admin.check_shard_format(2, Some(ONE)).await;
             wait_until("the newest format", async || check().await.is_ok()).await;
             persist(&client, &dice, "a check", check).await.unwrap();
-            let convert = async || admin.convert_shard(old, ONE, TIME_LIMIT).await;
-            persist(&client, &dice, "a conversion", convert).await.unwrap();
 
             let begin = async || admin.begin_restores(&metadata, &[(source, "copy", 7)]).await;
             let restores = persist(&client, &dice, "the beginning", begin).await.unwrap();

@@ -190,10 +190,10 @@ impl<'a> WriteJob<'a> {
         if self.is_behind() { EncodingDensity::Cheap } else { EncodingDensity::Balanced }
     }
 
-    /// Gives the shard the newest format that the cluster allows, before a run is written. Returns
-    /// whether that is format 2.
+    /// Gives the shard the format of new runs, before one is written. Returns whether the shard has
+    /// format 2, which the draft of a purge may lack.
     pub(crate) fn raise_format(&self) -> Result<bool, ShardError> {
-        Ok(self.shard.raise_format(self.store.format.load(Ordering::Relaxed))? >= 2)
+        Ok(self.shard.raise_format(self.store.new_format())? >= 2)
     }
 
     /// Reports a step to the probe, through which tests inject faults.

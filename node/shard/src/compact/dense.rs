@@ -12,10 +12,7 @@
 mod series;
 mod sort;
 
-use std::{
-    ops::Bound,
-    sync::{Arc, atomic::Ordering},
-};
+use std::{ops::Bound, sync::Arc};
 
 use quorate_memory::MutexExt;
 use quorate_protocol::{boxed, id::ShardId};
@@ -93,7 +90,7 @@ impl ShardStore {
         self.flush(shard).await?;
         let inner = Arc::clone(&self.inner);
         let Some(slot) = inner.slot(shard) else { return Ok(()) };
-        let pass = PassOptions { min_new_percent: 0, digests, converts: false, nice: 0 };
+        let pass = PassOptions { min_new_percent: 0, digests, nice: 0 };
         let job = move || inner.densify_by(&slot, pass, slot.begin_merge()?).map(drop);
         self.inner.executor.run(job).await?
     }
@@ -112,8 +109,6 @@ struct PassOptions {
     min_new_percent: u64,
     /// Whether the pass stores digests in the new file.
     digests: bool,
-    /// Whether the pass also runs only to convert a dense run of format 1.
-    converts: bool,
     /// How much lower the priority is at which the pass writes its draft.
     nice: u8,
 }
@@ -128,14 +123,8 @@ impl StoreState {
         nice: u8,
     ) -> Result<bool, ShardError> {
         let merge_guard = slot.try_begin_merge()?;
-        let pass = PassOptions { min_new_percent, digests: true, converts: false, nice };
+        let pass = PassOptions { min_new_percent, digests: true, nice };
         merge_guard.map_or(Ok(false), |merge_guard| self.densify_by(slot, pass, merge_guard))
-    }
-
-    /// Runs a dense pass to convert the shard to format 2. It first waits for a running compaction.
-    pub(super) fn densify_to_convert(&self, slot: &ShardStateSlot) -> Result<bool, ShardError> {
-        let pass = PassOptions { min_new_percent: 0, digests: true, converts: true, nice: 0 };
-        self.densify_by(slot, pass, slot.begin_merge()?)
     }
 
     fn densify_by(
@@ -185,9 +174,7 @@ fn densify(
     oversized::fix_blocks(WriteJob::new(store, slot, &shard))?;
     let state = shard.state()?;
 
-    let converts =
-        pass.converts && convert::is_due(&state) && state.runs.iter().all(|run| !run.damaged);
-    if !converts && !is_worthwhile(&state, pass.min_new_percent) {
+    if !is_worthwhile(&state, pass.min_new_percent) {
         return Ok(false);
     }
 
@@ -229,7 +216,7 @@ fn write(
     state: &StateRecord,
     pass: PassOptions,
 ) -> Result<bool, CursorError> {
-    let draft = draft::create(shard, store.format.load(Ordering::Relaxed))?;
+    let draft = draft::create(shard, store.new_format())?;
     // Folds wait for the merges of other shards, so a thread of low priority must not take them on.
     let long = (pass.nice == 0).then_some(&[][..]);
     let job = WriteJob { draft: true, long, ..WriteJob::new(store, slot, &draft) };

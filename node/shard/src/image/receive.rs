@@ -205,11 +205,6 @@ impl StoreState {
         })?;
         let format = state.format().max(1 + u32::from(has_format_2));
 
-        if format > self.format.load(Ordering::Relaxed) {
-            return Err(
-                incoming.refuse(format!("it has shard format {format}; upgrade every node first"))
-            );
-        }
         let foreign = env.read(|txn, tables| {
             home.find_foreign(txn, tables, &state).map_err(|error| env.wrap(error))
         });

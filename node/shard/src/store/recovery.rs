@@ -238,7 +238,8 @@ impl ShardStore {
             finished_shards: Mutex::default(),
             accepted: AtomicU64::new(0),
             highest_version: AtomicU64::new(highest.0),
-            format: 1.into(),
+            #[cfg(test)]
+            writes_format_1: false.into(),
             max_block_cells: MAX_CELLS.into(),
             oversized: OversizedFindings::default(),
             found_applied,

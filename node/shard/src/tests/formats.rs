@@ -16,7 +16,7 @@ use super::{
     support::*,
 };
 use crate::{
-    Config, Conversion, DigestFilter, ScanFilter, SeriesRows, ShardError, ShardStore,
+    Config, DigestFilter, ScanFilter, SeriesRows, ShardError, ShardStore,
     executor::Executor,
     fault::Fault,
     format::{block::version_page, checksum::TableId, run::BlockKey},
@@ -29,7 +29,7 @@ fn noise(seed: i64, below: u64) -> i64 {
 
 fn open_as(format: u32, config: Config, dir: &Path) -> ShardStore {
     let store = open(config, dir);
-    store.allow_format(format);
+    write_format(&store, format);
     store
 }
 
@@ -81,20 +81,22 @@ fn converted(rows: Vec<SeriesRows>, tables: &[TableId]) -> (usize, usize) {
     for series in &rows {
         add_rows(&mut model, &series.key, &series.rows);
     }
+    let late = rows[..1].to_vec();
     store.ingest_now(SHARD, rows).unwrap();
-    store.allow_format(2);
-    assert_eq!(now(store.convert(SHARD)).unwrap(), Conversion::Unfinished);
-    store.allow_format(1);
     now(store.densify(SHARD)).unwrap();
     let before = table_bytes(&store, tables);
     let old_digest = digest(&store);
-    store.allow_format(2);
-    assert_eq!(now(store.format(SHARD)), 1, "nothing is rewritten unasked");
-    assert!(matches!(now(store.convert(SHARD)).unwrap(), Conversion::Done { .. }));
-    assert_eq!(
-        (now(store.format(SHARD)), now(store.convert(SHARD)).unwrap()),
-        (2, Conversion::NotNeeded)
-    );
+
+    write_format(&store, 2);
+    now(store.densify(SHARD)).unwrap();
+    assert_eq!(now(store.format(SHARD)), 1, "a finished shard stays as it is");
+
+    // Late rows cause another dense pass, even if they repeat stored ones.
+    store.ingest_now(SHARD, late).unwrap();
+    now(store.densify(SHARD)).unwrap();
+    let state = store.inner.open.pin(SHARD).unwrap().unwrap().state().unwrap();
+    assert!(matches!(state.runs[..], [run] if run.dense && run.is_format_2));
+    assert_eq!(now(store.format(SHARD)), 2);
     assert_eq!(digest(&store), old_digest);
     assert_content(&scan(&store, SHARD), &model);
     assert_whole(&store);
@@ -226,7 +228,7 @@ fn a_conversion_keeps_the_old_file_if_the_new_one_reads_back_wrong() {
     let noise = |time: i64| cell(2, time, 0, xxh3_64(&time.to_le_bytes()).cast_signed());
     let cells: Vec<Cell> = (0..2_000).map(noise).collect();
     journal.append(&store, SHARD, batch(SHARD, 1, &cells));
-    now(store.densify(SHARD)).unwrap();
+    fold(&store, SHARD).unwrap();
     drop(store);
 
     // Only the pages of a large block are used in their middle.
@@ -240,7 +242,8 @@ fn a_conversion_keeps_the_old_file_if_the_new_one_reads_back_wrong() {
             std::os::unix::fs::FileExt::write_all_at(&file, &[0xa5; 16], at as u64).unwrap();
         }
     });
-    now(store.convert(SHARD)).unwrap_err();
+    let error = now(store.densify(SHARD)).unwrap_err();
+    assert!(error.to_string().contains("cannot convert"), "{error}");
     visitor.detach();
     assert_content(&scan(&store, SHARD), &journal.content(SHARD));
 }
@@ -254,11 +257,12 @@ fn a_crash_at_any_step_of_a_conversion_leaves_a_whole_shard() {
         let store = open_as(1, config, dir.path());
         journal.append(&store, SHARD, batch(SHARD, 1, &mixed_cells()));
         now(store.densify(SHARD)).unwrap();
+        journal.append(&store, SHARD, batch(SHARD, 2, &mixed_cells()[..10]));
+        fold(&store, SHARD).unwrap();
         drop(store);
         let trap = Arc::new(Trap { at, fault: Some(Fault::Stop), ..Trap::default() });
         let store = ShardStore::open_probed(config, dir.path(), Executor::Inline, trap).unwrap();
-        store.allow_format(2);
-        let done = now(store.convert(SHARD));
+        let done = now(store.densify(SHARD));
         drop(store);
 
         let store = open(config, dir.path());
@@ -319,7 +323,7 @@ fn a_point_of_thousands_of_writes_costs_what_its_values_cost() {
             }
             store.ingest_now(SHARD, some.to_vec()).unwrap();
         }
-        store.allow_format(2);
+        write_format(&store, 2);
         for _ in 0..2 {
             assert_content(&scan_bundles(&store), &model);
             assert_eq!(
@@ -359,7 +363,7 @@ proptest! {
             assert_whole(&store);
         };
         for (number, (version, start, count, kind)) in writes.into_iter().enumerate() {
-            store.allow_format(1 + u32::from(number >= upgrade));
+            write_format(&store, 1 + u32::from(number >= upgrade));
             let field = |at| if kind == 0 { 7 } else { noise(at / i64::from(kind), 80) as u8 };
             let cells = (start..start + count).map(|at| cell((at % 5 / 4) as u16, at, field(at), at * count));
             journal.append(&store, SHARD, batch(SHARD, version, &cells.collect::<Vec<_>>()));

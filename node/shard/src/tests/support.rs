@@ -285,9 +285,12 @@ pub(crate) fn scratch() -> TempDir {
 }
 
 pub(crate) fn open(config: Config, dir: &Path) -> ShardStore {
-    let store = ShardStore::open(config, dir, Executor::Inline).unwrap();
-    store.allow_format(2);
-    store
+    ShardStore::open(config, dir, Executor::Inline).unwrap()
+}
+
+/// Makes the store write new runs in this format. A shard that has a later one keeps that.
+pub(crate) fn write_format(store: &ShardStore, format: u32) {
+    store.inner.writes_format_1.store(format == 1, Ordering::Relaxed);
 }
 
 /// Injects a fault at one step, counted from 0.
@@ -335,7 +338,6 @@ impl Visitor {
         assert!(visitor.visit.set(Box::new(visit)).is_ok());
         let probe: Arc<dyn Probe> = Arc::clone(&visitor) as _;
         let store = ShardStore::open_probed(config, dir, Executor::Inline, probe).unwrap();
-        store.allow_format(2);
         assert!(visitor.store.set(Mutex::new(Some(store.clone()))).is_ok());
         (store, visitor)
     }

@@ -157,7 +157,6 @@ fn a_crash_at_any_step_leaves_all_rows_of_an_image_or_none() {
         let trap = Arc::new(Trap { at, fault: Some(Fault::Stop), ..Trap::default() });
         let probe = Arc::clone(&trap) as _;
         let store = ShardStore::open_probed(tiny(), dir.path(), Executor::Inline, probe).unwrap();
-        store.allow_format(2);
         // A process that is killed cleans nothing up.
         std::mem::forget(now(store.receive_image(SHARD, 10)).unwrap());
         assert!(matches!(install(&store, &file), Err(ShardError::Interrupted)));

@@ -204,7 +204,7 @@ mod tests {
     fn fill(dir: &std::path::Path) {
         let store = open(Config::default(), dir);
         // Format 2 would compress the strings that make the shard large.
-        store.allow_format(1);
+        write_format(&store, 1);
         let noise = |at: i64| at.wrapping_mul(0x9e37_79b9_7f4a_7c15_u64.cast_signed()) | 7;
         let cells: Vec<Cell> = (0..60_000).map(|time| cell(2, time, 2, noise(time))).collect();
         Journal::default().append(&store, SHARD, batch(SHARD, 1, &cells));
