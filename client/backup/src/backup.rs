@@ -215,7 +215,6 @@ fn manifest(
         if copy.is_lost {
             manifest.lost.push(copy.entry.shard);
         }
-        manifest.has_later_images |= copy.shard_format > 1;
         manifest.values += copy.values;
         manifest.bytes += copy.bytes;
     }

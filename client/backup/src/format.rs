@@ -9,8 +9,8 @@
 //! with the shard's values.
 //!
 //! Invariants: every byte of every file is covered by a checksum. These types are stored, so a
-//! change to one of them needs a new format number. A manifest or an index with an image of format
-//! 2 has a format that earlier versions refuse.
+//! change to one of them needs a new format number. Manifests are written in the newest format, and
+//! read in all.
 
 pub(crate) mod rows;
 
@@ -32,16 +32,11 @@ use crate::error::Error;
 
 const MAGIC: &[u8; 8] = b"QBACKUP\n";
 const FORMAT: u32 = 1;
-/// The format of a manifest with schemas or definitions. Earlier versions must refuse it, because
-/// they would lose those.
+/// The first format of manifests that has schemas and definitions.
 const FORMAT_EXTENDED: u32 = 2;
-/// The format of a manifest with states of continuous queries, which earlier versions would lose,
-/// or with a drop in one policy, whose retired id an earlier cluster would give to that policy
-/// again.
+/// The first format of manifests that has the states of continuous queries.
 const FORMAT_WITH_STATES: u32 = 3;
-/// The same layout, with a bound of retired ids, which an earlier cluster would take for a list, or
-/// with an image that such a cluster cannot read. The index of that image has this format too, so
-/// that no earlier version builds a snapshot on it.
+/// The format of new manifests, and of the index of an image that has a later format than 1.
 const FORMAT_NEWEST: u32 = 4;
 /// The problem of a file whose bytes have changed.
 pub(crate) const CHECKSUM_MISMATCH: &str = "does not match its checksum";
@@ -61,14 +56,10 @@ pub(crate) struct SnapshotManifest {
     /// One entry for each shard in the metadata, ascending.
     pub(crate) shards: Vec<ShardEntry>,
     pub(crate) metadata: Metadata,
-    /// The shards that were known to have lost values or could not be read, ascending. Only the
-    /// file of an incomplete snapshot has this list, behind the other fields.
+    /// The shards that were known to have lost values or could not be read, ascending. The file
+    /// has this list behind the other fields.
     #[serde(skip)]
     pub(crate) lost: Vec<ShardId>,
-    /// Whether an image is of a later format than 1. This only chooses the format of the file, and
-    /// is not read back.
-    #[serde(skip)]
-    pub(crate) has_later_images: bool,
     /// The revoked certificates, ascending by serial number. They follow all other lists, where
     /// versions up to 0.1.11 skip them. The snapshots of those versions have `None`.
     #[serde(skip)]
@@ -80,41 +71,16 @@ impl SnapshotManifest {
         self.lost.binary_search(&shard).is_ok()
     }
 
-    /// Encodes the manifest's file, in the earliest format that holds everything.
+    /// Encodes the manifest's file.
     pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
-        let Metadata { schemas, definitions, query_states, deletions, .. } = &self.metadata;
-        // Version 0.1.5 cannot read the records of growth, but skips what follows the last list. So
-        // it restores all the rest.
+        let Metadata { schemas, definitions, query_states, .. } = &self.metadata;
         let (growth, others): (Vec<_>, Vec<_>) =
             definitions.iter().partition(|definition| definition.is_growth());
 
-        let has_bound = deletions.iter().any(|deletion| deletion.retired_bound().is_some());
-        let has_drop = deletions.iter().any(|deletion| deletion.request.dropped_in().is_some());
-        let is_newest = !growth.is_empty() || self.has_later_images || has_bound;
-        if is_newest || !query_states.is_empty() || has_drop {
-            let format = if is_newest { FORMAT_NEWEST } else { FORMAT_WITH_STATES };
-            let lists = (self, &self.lost, schemas, others, query_states);
-            return if growth.is_empty() && self.revoked.is_none() {
-                seal_as(format, &lists)
-            } else {
-                self.seal_lists(format, &(lists, growth))
-            };
-        }
-        if !schemas.is_empty() || !definitions.is_empty() {
-            return self.seal_lists(FORMAT_EXTENDED, &(self, &self.lost, schemas, definitions));
-        }
-        if self.lost.is_empty() {
-            self.seal_lists(FORMAT, self)
-        } else {
-            self.seal_lists(FORMAT, &(self, &self.lost))
-        }
-    }
-
-    /// Encodes the lists of a format, followed by the revocations.
-    fn seal_lists(&self, format: u32, lists: &impl Serialize) -> std::io::Result<Vec<u8>> {
+        let lists = (self, &self.lost, schemas, others, query_states, growth);
         match &self.revoked {
-            Some(revoked) => seal_as(format, &(lists, revoked)),
-            None => seal_as(format, lists),
+            Some(revoked) => seal_as(FORMAT_NEWEST, &(lists, revoked)),
+            None => seal_as(FORMAT_NEWEST, &lists),
         }
     }
 
@@ -223,7 +189,7 @@ impl RowsFileEntry {
 }
 
 impl ShardFileIndex {
-    /// Encodes the index's file, in the earliest format that holds everything.
+    /// Encodes the index's file.
     pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
         match self.shard_format() {
             ..=1 => seal(self),
@@ -337,12 +303,13 @@ impl fmt::Display for FileName {
     }
 }
 
-/// Encodes a manifest or an index as a file with a checksum.
+/// Encodes a record as a file of the first format, with a checksum.
 pub(crate) fn seal(record: &impl Serialize) -> std::io::Result<Vec<u8>> {
     seal_as(FORMAT, record)
 }
 
-fn seal_as(format: u32, record: &impl Serialize) -> std::io::Result<Vec<u8>> {
+/// Like [`seal`], in any format.
+pub(crate) fn seal_as(format: u32, record: &impl Serialize) -> std::io::Result<Vec<u8>> {
     let head = [&MAGIC[..], &format.to_le_bytes()].concat();
     let mut file = postcard::to_extend(record, head).map_err(std::io::Error::other)?;
     file.extend(xxh3_128(&file).to_le_bytes());

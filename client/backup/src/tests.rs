@@ -25,7 +25,7 @@ use crate::{
         DataFileKind, FileFingerprint, FileName, RowsFileEntry, ShardEntry, ShardFileIndex,
         SnapshotManifest,
         rows::{RowsFileEncoder, read_entries},
-        seal, unseal,
+        seal, seal_as, unseal,
     },
     list, prune, spec, verify,
 };
@@ -133,6 +133,8 @@ fn the_files_are_those_of_the_specification() {
         ..SnapshotManifest::default()
     };
 
+    let newest = SnapshotManifest { revoked: Some(Vec::new()), ..manifest.clone() };
+
     let path = |name: FileName| format!("data/{name}");
     let expected = [
         (path(rows_name), file),
@@ -140,6 +142,7 @@ fn the_files_are_those_of_the_specification() {
         (path(entry(&of_image).index()), of_image),
         ("snapshots/000003.manifest".to_owned(), seal(&manifest).unwrap()),
         (path(entry(&of_later_image).index()), of_later_image),
+        ("snapshots/000004.manifest".to_owned(), newest.seal().unwrap()),
     ];
 
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
@@ -151,6 +154,28 @@ fn the_files_are_those_of_the_specification() {
             .collect::<Vec<_>>(),
         expected.map(|(path, bytes)| (path, hex(&bytes)))
     );
+}
+
+/// Each form is the fields of the manifest, and as many of the lists as its release knew.
+#[test]
+fn manifests_of_all_formats_are_read() {
+    let complete = SnapshotManifest { values: 7, ..SnapshotManifest::default() };
+    let incomplete = SnapshotManifest { lost: vec![SHARD], ..complete.clone() };
+    let read = |file: std::io::Result<Vec<u8>>, is_complete| {
+        SnapshotManifest::unseal(&file.unwrap(), Path::new("f"), is_complete).unwrap()
+    };
+
+    let first = (&incomplete, &incomplete.lost);
+    let empty: &[u8] = &[];
+    assert_eq!(read(seal(&complete), true), complete);
+    assert_eq!(read(seal(&first), false), incomplete);
+    assert_eq!(read(seal_as(2, &(first, [empty; 2])), false), incomplete);
+    assert_eq!(read(seal_as(3, &(first, [empty; 3])), false), incomplete);
+    assert_eq!(read(seal_as(4, &(first, [empty; 3])), false), incomplete);
+    assert_eq!(read(seal_as(4, &(first, [empty; 4])), false), incomplete);
+
+    let newest = SnapshotManifest { revoked: Some(Vec::new()), ..incomplete.clone() };
+    assert_eq!(read(newest.seal(), false), newest);
 }
 
 #[test]

@@ -13,9 +13,8 @@ use openraft::{
 };
 use quorate_protocol::{
     change::Outcome,
-    definition::Checkpoint,
     deletion::Deletion,
-    map::{ClusterMap, MapDelta, Wishes},
+    map::{ClusterMap, MapDelta},
 };
 use serde::de::DeserializeOwned;
 
@@ -96,12 +95,8 @@ impl AppliedState {
     }
 }
 
-/// Encodes a snapshot: a crc32 and the map in postcard. The fields that the map's encoding omits
-/// follow in this order: the grants, the highest minor version of any command, the gaps, the shards
-/// that are not whole, the tokens, the deletions, the moves, the wishes, the additions of minor
-/// version 4 (schemas, definitions, runs and whether all names are allowed), the checkpoint,
-/// whether many fields and measurements are allowed, and the state of forgetting. Empty fields at
-/// the end are left out, so that earlier versions can read the rest.
+/// Encodes a snapshot: a crc32 and the map in postcard, followed by the parts that the map's
+/// encoding omits. `docs/spec/metadata.md` lists them under "Snapshot".
 pub(super) fn encode_snapshot(
     map: &ClusterMap,
     level: u16,
@@ -109,61 +104,15 @@ pub(super) fn encode_snapshot(
 ) -> Result<Vec<u8>, StoreError> {
     let deletions: Vec<&Deletion> = map.deletions.iter().flat_map(|set| set.iter()).collect();
     let ClusterMap { grants, not_whole, tokens, moves, wishes, .. } = map;
-    let what = "snapshot";
-    let ClusterMap { schemas, definitions, runs, allows_all_names, .. } = map;
-    let has_checkpoint = *map.checkpoint != Checkpoint::default();
-    let has_marked = map.forgetting.round.0 > 0;
+    let ClusterMap { schemas, definitions, runs, checkpoint, forgetting, .. } = map;
 
-    // Each `seal` below writes a prefix of the same sequence of fields, because postcard adds no
-    // bytes for tuples. The last field that is not empty decides where the prefix ends.
-    if has_checkpoint
-        || has_marked
-        || map.allows_many_fields
-        || map.allows_many_measurements
-        || !schemas.is_empty()
-        || !definitions.is_empty()
-        || runs.turn.is_some()
-        || *allows_all_names
-    {
-        let later = (schemas, definitions, runs, allows_all_names);
-        let all = (map, grants, level, gaps, not_whole, tokens, deletions, moves, wishes, later);
-        if has_marked {
-            let limits = (map.allows_many_fields, map.allows_many_measurements);
-            return seal(what, &(all, &map.checkpoint, limits, &map.forgetting));
-        }
-        if map.allows_many_measurements {
-            return seal(what, &(all, &map.checkpoint, map.allows_many_fields, true));
-        }
-        if map.allows_many_fields {
-            return seal(what, &(all, &map.checkpoint, true));
-        }
-        if !has_checkpoint {
-            return seal(what, &all);
-        }
-        return seal(what, &(all, &map.checkpoint));
-    }
-
-    if !moves.is_empty() || **wishes != Wishes::default() {
-        return seal(
-            what,
-            &(map, grants, level, gaps, not_whole, tokens, deletions, moves, wishes),
-        );
-    }
-    if !deletions.is_empty() {
-        return seal(what, &(map, grants, level, gaps, not_whole, tokens, deletions));
-    }
-    if !tokens.is_empty() {
-        return seal(what, &(map, grants, level, gaps, not_whole, tokens));
-    }
-    if !not_whole.is_empty() {
-        return seal(what, &(map, grants, level, gaps, not_whole));
-    }
-    match (grants.is_empty(), level, gaps.is_empty()) {
-        (true, 0, true) => seal(what, map),
-        (false, 0, true) => seal(what, &(map, grants)),
-        (_, _, true) => seal(what, &(map, grants, level)),
-        _ => seal(what, &(map, grants, level, gaps)),
-    }
+    // postcard adds no bytes for a tuple, so the parts follow each other.
+    let parts = (
+        (map, grants, level, gaps, not_whole, tokens, deletions, moves, wishes),
+        (schemas, definitions, runs, map.allows_all_names, checkpoint),
+        (map.allows_many_fields, map.allows_many_measurements, forgetting),
+    );
+    seal("snapshot", &parts)
 }
 
 /// Reads the content of a snapshot: the map, the highest minor version of any command, and the

@@ -435,40 +435,31 @@ fn commands_and_snapshots_are_encoded_as_specified() {
     assert_eq!(postcard::to_allocvec(&command).unwrap(), bytes);
     assert_eq!(postcard::from_bytes::<LogCommand>(&bytes).unwrap(), command);
 
-    let bytes = vector("snapshot", "snapshot-empty").bytes;
+    let bytes = vector("snapshot", "snapshot-all-parts").bytes;
     assert_eq!(encode_snapshot(&ClusterMap::default(), 0, &[]).unwrap(), bytes);
     assert_eq!(decode_snapshot(&bytes).unwrap(), (ClusterMap::default(), 0, vec![]));
 
-    let bytes = vector("snapshot", "snapshot-map").bytes;
-    assert_eq!(encode_snapshot(&map(), 0, &[]).unwrap(), bytes);
-    assert_eq!(decode_snapshot(&bytes).unwrap(), (map(), 0, vec![]));
+    check_snapshot("snapshot-empty", &ClusterMap::default(), 0);
 
-    let bytes = vector("snapshot", "snapshot-grants").bytes;
+    check_snapshot("snapshot-map", &map(), 0);
+
     let mut app = ClientGrants::nothing("app");
     app.set(DatabaseId(1), Access::READ);
     let granted = ClusterMap { grants: vec![app.into()], ..map() };
-    assert_eq!(encode_snapshot(&granted, 0, &[]).unwrap(), bytes);
-    assert_eq!(decode_snapshot(&bytes).unwrap(), (granted.clone(), 0, vec![]));
+    check_snapshot("snapshot-grants", &granted, 0);
 
-    let bytes = vector("snapshot", "snapshot-level").bytes;
-    assert_eq!(encode_snapshot(&ClusterMap::default(), 1, &[]).unwrap(), bytes);
-    assert_eq!(decode_snapshot(&bytes).unwrap(), (ClusterMap::default(), 1, vec![]));
+    check_snapshot("snapshot-level", &ClusterMap::default(), 1);
 
-    let bytes = vector("snapshot", "snapshot-not-whole").bytes;
     let known = NotWhole { shard: ShardId(2), lacking: vec![NodeId(4)], gone: 1 };
     let missing = ClusterMap { not_whole: vec![known.into()], ..ClusterMap::default() };
-    assert_eq!(encode_snapshot(&missing, 1, &[]).unwrap(), bytes);
-    assert_eq!(decode_snapshot(&bytes).unwrap(), (missing, 1, vec![]));
+    check_snapshot("snapshot-not-whole", &missing, 1);
 
-    let bytes = vector("snapshot", "snapshot-tokens").bytes;
     let name = "tel".to_owned();
     let all = Access::WRITE;
     let token = Token { name, hash: HASH, at_ns: 300, admin: false, all, databases: vec![] };
     let open = ClusterMap { tokens: vec![token.into()], ..ClusterMap::default() };
-    assert_eq!(encode_snapshot(&open, 2, &[]).unwrap(), bytes);
-    assert_eq!(decode_snapshot(&bytes).unwrap(), (open, 2, vec![]));
+    check_snapshot("snapshot-tokens", &open, 2);
 
-    let bytes = vector("snapshot", "snapshot-deletions").bytes;
     let mut deleted = ClusterMap::default();
     let deletion = Deletion {
         id: DeletionId(13),
@@ -480,10 +471,21 @@ fn commands_and_snapshots_are_encoded_as_specified() {
         next_group: GroupId(4),
     };
     deleted.insert_deletion(deletion).unwrap();
-    assert_eq!(encode_snapshot(&deleted, 3, &[]).unwrap(), bytes);
-    assert_eq!(decode_snapshot(&bytes).unwrap(), (deleted, 3, vec![]));
+    check_snapshot("snapshot-deletions", &deleted, 3);
 
     assert!(decode_snapshot(&vector("snapshot", "snapshot-bad-crc").bytes).is_err());
+}
+
+/// Checks a snapshot that ends early. It has this content, and its bytes begin those of the
+/// complete form.
+fn check_snapshot(name: &str, map: &ClusterMap, level: u16) {
+    let short = vector("snapshot", name).bytes;
+    let complete = encode_snapshot(map, level, &[]).unwrap();
+    assert!(complete[4..].starts_with(&short[4..]), "{name}");
+
+    for bytes in [short, complete] {
+        assert_eq!(decode_snapshot(&bytes).unwrap(), (map.clone(), level, vec![]), "{name}");
+    }
 }
 
 #[test]

@@ -65,8 +65,6 @@ pub(super) struct CopiedShard {
     pub(super) entry: ShardEntry,
     pub(super) values: u64,
     pub(super) bytes: u64,
-    /// See [`ShardFileIndex::shard_format`].
-    pub(super) shard_format: u32,
     /// Whether the copy may lack values, because the cluster has lost them or the shard could not
     /// be read.
     pub(super) is_lost: bool,
@@ -117,15 +115,7 @@ pub(super) async fn copy(
         let bytes = copy.index.files(shard).iter().map(|(_, bytes)| bytes).sum();
         let entry = copy.save().await?;
         let values = copy.index.sum().values;
-        let shard_format = copy.index.shard_format();
-        return Ok(Some(CopiedShard {
-            entry,
-            values,
-            bytes,
-            shard_format,
-            is_lost,
-            read_failure: unread,
-        }));
+        return Ok(Some(CopiedShard { entry, values, bytes, is_lost, read_failure: unread }));
     }
     Ok(None)
 }
