@@ -3,7 +3,7 @@
 //!
 //! The submodules have the rules that depend on the cluster's live state, and so cannot be part of
 //! the state machine: how long a new group is, whether a group can end, and when the limits on
-//! fields and measurements rise.
+//! names rise.
 //!
 //! Invariants: a forwarded request is never forwarded again. While leadership is being handed over,
 //! a proposal waits for the successor. The caller has checked that the change is allowed. The
@@ -41,7 +41,8 @@ pub(crate) async fn propose(
     let request = Propose { deadline_ms, forwarded: false, after: cx.routing.index() };
     let deadline = Instant::now() + Duration::from_millis(deadline_ms.into());
     let action = audit::describe::change(&cx.meta.map(), &change);
-    let (proposed, _) = name_limits::submit_raising_limits(cx, request, change, deadline).await?;
+    name_limits::raise_before(cx, request, &change, deadline).await?;
+    let (proposed, _) = submit(cx, request, change, deadline).await?;
     if let Some(action) = action.filter(|_| audit::is_accepted(&proposed)) {
         let own = cx.pool.dialer().introduction();
         audit::write(&action, &cx.name_of(cx.node), &own.addr, audit::DONE);

@@ -472,8 +472,7 @@ pub enum Change {
         fields: Vec<(Bytes, Field)>,
     },
     /// Lets the names of databases and policies use [nearly any printable text](crate::name),
-    /// instead of only `A-Z a-z 0-9 . _ -`. Nodes propose this before creating the first database
-    /// or policy with such a name.
+    /// instead of only `A-Z a-z 0-9 . _ -`. Nodes propose this before the first new name.
     AllowAllNames,
     /// Changes a user, a continuous query or a subscription.
     Define {
@@ -536,11 +535,11 @@ pub enum Change {
         lost: LostAccess,
     },
     /// Raises the [limit of fields](crate::schema::MAX_FIELDS) per measurement. A node proposes
-    /// this when a command would exceed the initial limit.
+    /// this before the first new name.
     AllowManyFields,
     /// Raises the [limit of measurements](crate::schema::MAX_MEASUREMENTS), and bounds the
-    /// [bytes of all names](crate::schema::MAX_NAME_BYTES). A node proposes this when the cluster
-    /// first needs either.
+    /// [bytes of all names](crate::schema::MAX_NAME_BYTES). A node proposes this before the first
+    /// new name.
     AllowManyMeasurements,
     /// Creates a continuous query, like [`Self::Define`] with an [`Edit::CreateQuery`], and also
     /// records the write version at which that happens. The leader proposes this variant in place

@@ -38,7 +38,7 @@ pub fn is_label(name: &str) -> bool {
     (1..=MAX_BYTES).contains(&name.len()) && name.chars().all(is_printable)
 }
 
-/// Whether a database or a policy may have this name, once every member speaks protocol 1.4.
+/// Whether a database or a policy may have this name.
 #[must_use]
 pub fn is_valid(name: &str) -> bool {
     is_label(name) && !name.contains(['/', '\\']) && !name.contains(RESTORING)

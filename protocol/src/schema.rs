@@ -9,16 +9,14 @@ use serde::{Deserialize, Serialize};
 /// [`Change::AllowManyFields`](crate::change::Change::AllowManyFields).
 pub const MAX_FIELDS: usize = 16_384;
 
-/// The limit of fields per measurement before `Change::AllowManyFields`, and in every cluster that
-/// has a member of protocol 1.4 or earlier.
+/// The limit of fields per measurement before `Change::AllowManyFields`.
 pub const MAX_FIELDS_AT_FIRST: usize = 1_024;
 
 /// The maximum number of measurements that a database may have, after
 /// [`Change::AllowManyMeasurements`](crate::change::Change::AllowManyMeasurements).
 pub const MAX_MEASUREMENTS: usize = 100_000;
 
-/// The limit of measurements per database before `Change::AllowManyMeasurements`, and in every
-/// cluster that has a member of protocol 1.5 or earlier.
+/// The limit of measurements per database before `Change::AllowManyMeasurements`.
 pub const MAX_MEASUREMENTS_AT_FIRST: usize = 10_000;
 
 /// The maximum bytes that the measurements and fields of a whole cluster may take in the map. It

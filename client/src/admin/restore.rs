@@ -25,7 +25,7 @@ use quorate_protocol::{
     map::{ClusterMap, Database, Field, Policy, Schema, Shard, ShardPlace},
     message::{MovePlan, PlannedMove},
     restore::{Metadata, RestoreStep, RestoredGroup, Unfinished, is_loaded},
-    schema::{MAX_FIELDS, MAX_FIELDS_AT_FIRST},
+    schema::MAX_FIELDS,
     shell,
     token::Token,
 };
@@ -162,18 +162,10 @@ impl Admin<'_> {
 
         // First send the fields of the whole database, up to the number per measurement that the
         // nodes accept. The remaining fields arrive with the field lists of the policies, which are
-        // sent next. Only upgraded nodes accept `MAX_FIELDS`, so use the older limit,
-        // `MAX_FIELDS_AT_FIRST`, if the fields of every policy fit within it.
-        let own = metadata.schemas.iter().filter(|schema| schema.database == source.id);
-        let widest = own
-            .flat_map(|schema| &schema.measurements)
-            .map(|measurement| measurement.fields.len())
-            .max();
-        let is_narrow = widest.is_some_and(|fields| fields <= MAX_FIELDS_AT_FIRST);
-        let most = if is_narrow { MAX_FIELDS_AT_FIRST } else { MAX_FIELDS };
+        // sent next.
         let mut fields = Vec::new();
         for measurement in &source.measurements {
-            let first = measurement.fields.iter().take(most);
+            let first = measurement.fields.iter().take(MAX_FIELDS);
             fields.extend(first.map(|field| (measurement.name.clone(), field.clone())));
         }
         self.take_steps(fields, |fields| RestoreStep::Fields { database, fields }).await?;

@@ -1,87 +1,52 @@
-//! Raises the limits of fields and measurements when a command first runs into one of them.
+//! Raises the limits on names before the first new name.
 //!
-//! A cluster begins with the lower limits of earlier releases. The Raft command `AllowManyFields`
-//! raises the limit of fields in a measurement. `AllowManyMeasurements` raises the limit of
-//! measurements in a database, and also enables a limit on the total size of all names. They are
-//! proposed only when they are needed.
+//! The state machine begins with narrow limits, because the commands of an old log must give the
+//! same results again. Three commands raise them: `AllowAllNames` for the characters in names of
+//! databases and policies, `AllowManyFields` and `AllowManyMeasurements`.
 //!
-//! Invariant: no command is refused because of a lower limit. A cluster with few names has no
-//! command about these limits in its log.
+//! Invariant: no command that this node is asked for is refused because of a narrow limit.
 
-use bytes::Bytes;
 use quorate_protocol::{
-    change::{Change, Outcome},
-    code::Code,
-    message::{Failure, Propose, Proposed},
-    restore::RestoreStep,
-    schema::MAX_NAME_BYTES,
+    change::Change,
+    message::{Failure, Propose},
 };
 use tokio::time::Instant;
 
 use super::submit;
 use crate::context::NodeContext;
 
-/// Once the names take this many bytes, the cluster enables the limit on their total size, even if
-/// it has reached no other limit.
-const BOUNDED_FROM: usize = MAX_NAME_BYTES / 32;
-
-/// Submits a change. If it adds fields and meets a limit, this raises the limit and submits it
-/// again. Only the outcome shows that reliably, because other commands may add fields at the same
-/// time.
-pub(crate) async fn submit_raising_limits(
+/// Raises each limit that is still narrow, if `change` may add a name. A member that forwards a
+/// change has done that already.
+pub(crate) async fn raise_before(
     cx: &NodeContext,
     request: Propose,
-    change: Change,
+    change: &Change,
     deadline: Instant,
-) -> Result<(Proposed, Option<Bytes>), Failure> {
-    let adds_fields = matches!(
+) -> Result<(), Failure> {
+    let adds_names = matches!(
         change,
-        Change::RegisterFields { .. }
+        Change::CreateDatabase { .. }
+            | Change::CreatePolicy { .. }
+            | Change::RegisterFields { .. }
             | Change::RegisterPolicyFields { .. }
-            | Change::Restore { step: RestoreStep::Fields { .. } }
+            | Change::Restore { .. }
     );
-    if !adds_fields || request.forwarded {
-        return submit(cx, request, change, deadline).await;
+    if !adds_names || request.forwarded {
+        return Ok(());
     }
-    Box::pin(submit_fields(cx, request, change, deadline)).await
-}
 
-/// Submits a change that adds fields. While a limit refuses it, raises the next limit that is still
-/// low, and submits the change again.
-async fn submit_fields(
-    cx: &NodeContext,
-    request: Propose,
-    change: Change,
-    deadline: Instant,
-) -> Result<(Proposed, Option<Bytes>), Failure> {
     let map = cx.meta.map();
-    if !map.allows_many_measurements && map.name_bytes() >= BOUNDED_FROM {
-        // If this fails, the next change that adds fields tries again.
-        let _ = submit(cx, request, Change::AllowManyMeasurements, deadline).await;
-    }
-
-    // Each row says whether the limit is raised already, and which command raises it.
     let limits = [
+        (map.allows_all_names, Change::AllowAllNames),
         (map.allows_many_fields, Change::AllowManyFields),
         (map.allows_many_measurements, Change::AllowManyMeasurements),
     ];
     drop(map);
 
-    let mut answer = submit(cx, request, change.clone(), deadline).await?;
     for (is_raised, raise) in limits {
-        if !is_raised && has_met_limit(&answer.0.outcome) {
-            submit(cx, request, raise, deadline).await?;
-            answer = submit(cx, request, change.clone(), deadline).await?;
+        if !is_raised {
+            Box::pin(submit(cx, request, raise, deadline)).await?;
         }
     }
-    Ok(answer)
-}
-
-/// Whether a limit has refused the change or a part of it.
-const fn has_met_limit(outcome: &Outcome) -> bool {
-    matches!(
-        outcome,
-        Outcome::Partly { code: Code::LimitExceeded, .. }
-            | Outcome::Refused { code: Code::LimitExceeded, .. }
-    )
+    Ok(())
 }

@@ -18,7 +18,6 @@ use quorate_protocol::{
     code::Code,
     id::NodeId,
     message::{Failure, Join, Joined, Propose, Proposed},
-    name,
     point::key::check_new_field,
     restore::RestoreStep,
 };
@@ -122,15 +121,15 @@ impl NodeServices {
         }
 
         self.lock_before(&change, deadline).await?;
+        name_limits::raise_before(&self.cx, request, &change, deadline).await?;
         if !request.forwarded {
             self.keep_copies_before(&change).await?;
-            self.allow_names_before(&change).await?;
             self.separate_schemas_before(&change, deadline).await?;
         }
 
         let change = self.with_query_version(change);
         let (mut proposed, forwarded) =
-            name_limits::submit_raising_limits(&self.cx, request, change, deadline).await?;
+            proposals::submit(&self.cx, request, change, deadline).await?;
 
         // A client with grants may not see the whole map, and a minimal one cannot read all of it.
         let is_limited = (!asker.identity.permits(Role::Admin)
@@ -152,24 +151,6 @@ impl NodeServices {
             proposed.outcome = Outcome::Partly { code, detail };
         }
         Ok((proposed, updates))
-    }
-
-    /// Enables the wider set of names if this change uses a name that earlier releases refuse. That
-    /// fails while a member runs such a release.
-    async fn allow_names_before(&self, change: &Change) -> Result<(), Failure> {
-        let names: Vec<&String> = match change {
-            Change::CreateDatabase { name, policy } => vec![name, &policy.name],
-            Change::CreatePolicy { policy, .. } => vec![&policy.name],
-            Change::Restore { step: RestoreStep::Begin { name, policies, .. } } => {
-                policies.iter().map(|policy| &policy.name).chain([name]).collect()
-            }
-            _ => return Ok(()),
-        };
-        let is_wide = |name: &&String| !name::is_plain(name) && name::is_valid(name);
-        if names.iter().any(is_wide) && !self.cx.meta.map().allows_all_names {
-            rebuild::propose(&self.cx, Change::AllowAllNames).await?;
-        }
-        Ok(())
     }
 
     /// Refuses to let a running node leave until other owners have the rows that only it has.
