@@ -14,12 +14,13 @@
 //! place at which each directory has served, and that of 29020aae a database and a password that
 //! were imported from InfluxDB's files. Those of 1c35bcdb and 83b8b550 have the same contents.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
+use quorate_protocol::schema::MAX_FIELDS_AT_FIRST;
 use quorate_tests::harness::{
     archive::extract,
     limit::{real, real_within},
-    observe::{TIME_LIMIT, wait_drained, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, wait_drained, wait_for, wait_healthy, wait_until},
     process::Processes,
 };
 use tempfile::TempDir;
@@ -68,8 +69,8 @@ async fn check_export(cluster: &Processes, words: &[&str], expected: &str) {
     assert!(!expected.is_empty() && ended.stdout == expected, "{words:?} differs");
 }
 
-/// Starts the cluster of a release, compares every replica with the expected export, and writes to
-/// it.
+/// Starts all nodes of a release's cluster with this version, compares every replica with the
+/// expected export, and uses the cluster.
 async fn reopen(release: &str) -> Processes {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("released/{release}.tar.zst"));
     let cluster = Processes::reopen(BINARY, unpack(&archive), 3, CONFIG).await;
@@ -97,7 +98,45 @@ async fn reopen(release: &str) -> Processes {
     };
     assert_eq!(write("1").await.code, Some(0));
     assert_ne!(write("\"text\"").await.code, Some(0));
+
+    check_newest_metadata(&cluster).await;
     cluster
+}
+
+/// Uses what the metadata of the first release could not hold, in a database that is dropped again.
+/// That includes the commands of the highest minor version, which let shard groups grow.
+async fn check_newest_metadata(cluster: &Processes) {
+    let name = "größer als zuvor";
+    let write = async |policy: &str, line: String| {
+        let file = cluster.root().join("newest.lp");
+        std::fs::write(&file, format!("{line} 1700000000000000000\n")).unwrap();
+        succeed(cluster, &["write", name, "--rp", policy, file.to_str().unwrap()]).await;
+    };
+
+    let create = format!(
+        r#"CREATE DATABASE "{name}" WITH NAME numbers;
+        CREATE RETENTION POLICY texts ON "{name}" DURATION INF REPLICATION 3"#
+    );
+    succeed(cluster, &["ql", "--yes", &create]).await;
+    let fields: Vec<_> = (0..=MAX_FIELDS_AT_FIRST).map(|n| format!("f{n}=1")).collect();
+    write("numbers", format!("m {}", fields.join(","))).await;
+    write("texts", r#"m f0="text""#.to_owned()).await;
+    let exported = succeed(cluster, &["export", name, "--rp", "numbers"]).await;
+    assert_eq!(exported.matches("=1").count(), fields.len());
+
+    succeed(cluster, &["ql", name, "--rp", "numbers", "--yes", "DELETE FROM m"]).await;
+    assert_eq!(succeed(cluster, &["export", name, "--rp", "numbers"]).await, "");
+    let kept = succeed(cluster, &["export", name, "--rp", "texts"]).await;
+    assert_eq!(kept, "m f0=\"text\" 1700000000000000000\n");
+
+    let client = cluster.client().await;
+    let map = client.current_map(TIME_LIMIT).await.unwrap();
+    let policy = map.database_named(name).unwrap().default_policy;
+    wait_until("growing groups", async || client.admin().growth().await.contains_key(&policy))
+        .await;
+    client.close().await;
+
+    succeed(cluster, &["db", "drop", name, "--yes"]).await;
 }
 
 #[test]
@@ -191,13 +230,13 @@ async fn check_later_backup(cluster: &Processes) {
         paths.filter(|path| path.extension().is_some_and(|kind| kind == "image")).collect()
     };
     let released = images();
-    let expected = succeed(cluster, &["export", "metrics", "--rp", "default"]).await;
+    let expected = succeed(cluster, &["export", "metrics", "--rp", "autogen"]).await;
     std::fs::write(cluster.root().join("later.lp"), expected).unwrap();
 
     // After the prune, only the files of the new snapshot are left.
     let directory = backup.to_str().unwrap();
     succeed(cluster, &["backup", directory]).await;
-    succeed(cluster, &["backup", "prune", directory, "--keep", "1", "--yes"]).await;
+    succeed(cluster, &["backup", "prune", directory, "--keep", "1"]).await;
     assert!(!images().is_disjoint(&released), "no image was reused");
 
     succeed(cluster, &["restore", directory, "--database", "metrics", "--as", "later"]).await;

@@ -32,7 +32,7 @@ fn field_count(client: &Client) -> usize {
 
 #[test]
 #[ignore = "slow"]
-fn the_first_limit_rises_when_it_is_reached() {
+fn a_new_cluster_takes_more_fields_than_the_first_limit() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 6501).await;
         let client = cluster.client().await;
