@@ -221,7 +221,7 @@ impl Definition {
         }
     }
 
-    /// Whether this definition is sent only to nodes, because older clients could not decode it.
+    /// Whether this definition is sent only to nodes, because clients have no use for it.
     #[must_use]
     pub const fn is_for_nodes(&self) -> bool {
         matches!(self, Self::Recovered(_) | Self::Marks(_) | Self::StillNew)

@@ -42,7 +42,7 @@ pub use self::{
 
 /// The key of a pseudo-tag whose value is the name of the series' measurement. A deletion's
 /// condition can test this tag, so that one deletion applies to many measurements. No stored series
-/// has the tag, and reads cannot test it. It exists since protocol 1.4.
+/// has the tag, and reads cannot test it.
 pub const MEASUREMENT_KEY: &[u8] = b"\nmeasurement";
 
 /// Selects the values that a deletion applies to, regardless of their versions. All names are

@@ -74,7 +74,7 @@ pub struct ClusterMap {
     #[serde(skip)]
     pub grants: Vec<Arc<ClientGrants>>,
     /// The live shards that are not whole (fully replicated), ascending by id. The list is usually
-    /// empty. Only nodes hold it, because older clients could not decode it.
+    /// empty. Only nodes hold it.
     #[doc(hidden)]
     #[serde(skip)]
     pub not_whole: Vec<Arc<NotWhole>>,

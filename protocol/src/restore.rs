@@ -49,16 +49,15 @@ pub struct Metadata {
     /// The tokens, ascending by name.
     pub tokens: Vec<Arc<Token>>,
     /// The lists of fields of individual policies, ascending by policy. A policy appears only if it
-    /// has its own list and that list is complete. They were added in protocol 1.4, and are encoded
-    /// separately from this type.
+    /// has its own list and that list is complete. They are encoded separately from this type.
     #[serde(skip)]
     pub schemas: Vec<Arc<PolicySchema>>,
     /// The users, continuous queries and subscriptions, ascending by key. Like `schemas`, they are
     /// encoded separately.
     #[serde(skip)]
     pub definitions: Vec<Arc<Definition>>,
-    /// The states of the continuous queries, ascending by id. They were added in protocol 1.5, and
-    /// are encoded after the definitions.
+    /// The states of the continuous queries, ascending by id. They are encoded after the
+    /// definitions.
     #[serde(skip)]
     pub query_states: Vec<QueryState>,
 }

@@ -42,7 +42,6 @@ const SEVERAL_CHECKS_TIME: Duration = Duration::from_secs(20);
 struct Scene {
     cluster: Cluster,
     client: Client,
-    /// Speaks the protocol of 0.1.4.
     raw: Raw,
     /// The map from before the expiry.
     before: Arc<ClusterMap>,

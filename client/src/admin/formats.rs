@@ -3,11 +3,7 @@
 //! Invariant: the client does not decide which formats are allowed. A node refuses a format that it
 //! cannot read.
 
-use quorate_protocol::{
-    boxed,
-    id::NodeId,
-    message::CheckFormat,
-};
+use quorate_protocol::{boxed, id::NodeId, message::CheckFormat};
 
 use super::Admin;
 use crate::error::Error;

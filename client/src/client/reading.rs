@@ -275,8 +275,7 @@ impl Client {
     /// returns the sensible range of sizes.
     ///
     /// A long series then always comes in pieces, and rows have no versions. A read takes more than
-    /// `bytes` only if a single row or window is larger than its share, or if a node speaks a
-    /// protocol before 1.4 and so sends pieces of 1 MiB.
+    /// `bytes` only if a single row or window is larger than its share.
     #[doc(hidden)]
     #[must_use]
     pub fn with_read_bytes(&self, bytes: usize) -> Self {

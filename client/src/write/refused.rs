@@ -2,8 +2,8 @@
 //! Those rows exceed the limit on series, or have a time too far in the future.
 //!
 //! A node refuses such a part as a whole, and reports the rows that are at fault. If the reports
-//! neither divide the rows nor decide them, the part is bisected. Each subset of rows that is sent
-//! again is called a *piece*.
+//! neither divide the rows nor decide them, for example because a node could not look up the part's
+//! series, the part is bisected. Each subset of rows that is sent again is called a *piece*.
 //!
 //! Invariants:
 //!

@@ -3,8 +3,8 @@
 //! Invariants: a change of a later minor version is proposed only after every member has announced
 //! that version, because a node must stop at a command that it does not know. A member's
 //! announcement is kept across restarts and while the member is down. Once such a command is in the
-//! log, no node of an earlier version may join. [`Meta::propose`](super::Meta::propose), the
-//! handler of joins and the choice of the shard format use the gate.
+//! log, no node of an earlier version may join. [`Meta::propose`](super::Meta::propose) and
+//! the handler of joins use the gate.
 
 use std::{
     collections::BTreeMap,

@@ -123,6 +123,10 @@ use self::{
     write::{fold, fresh::MemtableBudget, memory::FoldMemory, stall::FoldStalls},
 };
 
+pub use self::{
+    config::Config,
+    error::{EnvError, ShardError},
+};
 #[doc(hidden)]
 pub use self::{
     counters::{ShardSize, Stats},
@@ -151,10 +155,6 @@ pub use self::{
         verify_dir,
     },
     write::{cardinality::LookupError, fresh::Admission, ingest::MAX_INGEST_BYTES},
-};
-pub use self::{
-    config::Config,
-    error::{EnvError, ShardError},
 };
 
 /// The storage engine for all shards of a node. Clones share the same store.

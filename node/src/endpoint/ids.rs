@@ -10,10 +10,7 @@
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
-use quinn_proto::{
-    ConnectionId, ConnectionIdGenerator, HashedConnectionIdGenerator, InvalidCid,
-    RandomConnectionIdGenerator,
-};
+use quinn_proto::{ConnectionId, ConnectionIdGenerator, InvalidCid, RandomConnectionIdGenerator};
 
 const RANDOM_BYTES: usize = 5;
 /// The rest of an id is a signature. The length is that of quinn's ids, because a packet does not
@@ -24,15 +21,11 @@ const ID_BYTES: usize = 8;
 #[derive(Clone)]
 pub(super) struct ConnectionIds {
     key: hmac::Key,
-    /// The key of the ids that 0.1.5 and earlier releases make. Peers still use those just after an
-    /// upgrade.
-    older_key: u64,
 }
 
 impl ConnectionIds {
     pub(super) fn new(key: &[u8]) -> Self {
-        let older_key = key.iter().take(8).fold(0, |all: u64, byte| all << 8 | u64::from(*byte));
-        Self { key: hmac::Key::new(hmac::HMAC_SHA256, key), older_key }
+        Self { key: hmac::Key::new(hmac::HMAC_SHA256, key) }
     }
 
     /// Builds an id from `random` and a truncated signature. Reset tokens sign whole ids with the
@@ -53,13 +46,8 @@ impl ConnectionIdGenerator for ConnectionIds {
     }
 
     fn validate(&self, id: &ConnectionId) -> Result<(), InvalidCid> {
-        if id.len() != ID_BYTES {
-            return Err(InvalidCid);
-        }
-        if self.signed(&id[..RANDOM_BYTES]) == *id {
-            return Ok(());
-        }
-        HashedConnectionIdGenerator::from_key(self.older_key).validate(id)
+        let is_signed = id.len() == ID_BYTES && self.signed(&id[..RANDOM_BYTES]) == *id;
+        if is_signed { Ok(()) } else { Err(InvalidCid) }
     }
 
     fn cid_len(&self) -> usize {
@@ -90,11 +78,9 @@ mod tests {
     }
 
     #[test]
-    fn the_ids_of_earlier_processes_and_releases_are_recognised_and_no_others() {
+    fn the_ids_of_earlier_processes_are_recognised_and_no_others() {
         let ids = ConnectionIds::new(&KEY);
-        let mut older = HashedConnectionIdGenerator::from_key(0x0707_0707_0707_0707);
         assert!(ids.validate(&ConnectionIds::new(&KEY).generate_cid()).is_ok());
-        assert!(ids.validate(&older.generate_cid()).is_ok());
         assert!(ids.validate(&ConnectionIds::new(&[8; 64]).signed(b"12345")).is_err());
         assert!(ids.validate(&ConnectionId::new(b"12")).is_err());
     }

@@ -55,10 +55,7 @@ pub(crate) async fn run(membership: Arc<ClusterMembership>) {
         let Some(lead) = lead else { continue };
         let Some(own) = own else { continue };
 
-        // An earlier release does not name the author of its last entry, but a leader has written
-        // that entry itself.
-        let author = lead.author.unwrap_or(leader);
-        if (own.term, own.author, own.last) < (lead.term, author, lead.last) {
+        if (own.term, Some(own.author), own.last) < lead.rank() {
             let now = Some((leader, own.last));
             let is_stuck = std::mem::replace(&mut last_check, now) == now && last_proposal != now;
             if is_stuck && propose_noop(&membership.cx, &members[&leader]).await {

@@ -3,15 +3,14 @@
 //! Invariant: logs are ordered by their last entry, as openraft orders log ids: by term, then by
 //! the id of the leader that wrote the entry, then by index. The leader's id matters because one
 //! term can have two leaders. The later leader has the higher id, and the earlier leader's log may
-//! be longer and still lack committed entries. A node of an earlier release does not report the
-//! leader's id, so logs that end in the same term as that node's are ordered by index alone.
+//! be longer and still lack committed entries.
 
 use std::ops::Deref;
 
 use quorate_protocol::{id::NodeId, message::Standing};
 
 /// A member's report of how up to date its metadata log is. `author` is the leader that wrote the
-/// last log entry, if the member has reported that.
+/// last log entry, or `None` if the member has not reported its log.
 #[derive(Clone, Debug)]
 pub(super) struct RaftLogReport {
     pub(super) standing: Standing,
@@ -33,25 +32,14 @@ impl From<Standing> for RaftLogReport {
 }
 
 impl RaftLogReport {
-    /// The sort key of this member's log: a newer log has a greater key. `all` must hold every
-    /// report that is being compared, including this one. The key leaves out the leader's id if any
-    /// report of the same term lacks it.
-    pub(super) fn rank<'r>(
-        &self,
-        all: impl IntoIterator<Item = &'r Self>,
-    ) -> (u64, Option<NodeId>, u64) {
-        let mut same_term =
-            all.into_iter().filter(|report| report.failure.is_none() && report.term == self.term);
-        (
-            self.term,
-            self.author.filter(|_| same_term.all(|report| report.author.is_some())),
-            self.last,
-        )
+    /// The sort key of this member's log: a newer log has a greater key.
+    pub(super) const fn rank(&self) -> (u64, Option<NodeId>, u64) {
+        (self.standing.term, self.author, self.standing.last)
     }
 }
 
 /// Encodes the reports as the payload of a `Recovery` message. The leaders' ids come in a second
-/// list at the end, which earlier releases ignore.
+/// list at the end.
 pub(super) fn encode(reports: &[RaftLogReport]) -> postcard::Result<Vec<u8>> {
     let (standings, authors): (Vec<&Standing>, Vec<Option<NodeId>>) =
         reports.iter().map(|report| (&report.standing, report.author)).unzip();
@@ -60,8 +48,8 @@ pub(super) fn encode(reports: &[RaftLogReport]) -> postcard::Result<Vec<u8>> {
 
 /// Decodes the report of `node` from the payload of a `Recovery` message.
 pub(super) fn decode(payload: &[u8], node: NodeId) -> Option<RaftLogReport> {
-    let (standings, rest): (Vec<Standing>, _) = postcard::take_from_bytes(payload).ok()?;
-    let authors: Vec<Option<NodeId>> = postcard::from_bytes(rest).unwrap_or_default();
+    let (standings, authors): (Vec<Standing>, Vec<Option<NodeId>>) =
+        postcard::from_bytes(payload).ok()?;
     let (at, standing) =
         standings.into_iter().enumerate().find(|(_, standing)| standing.node == node)?;
     Some(RaftLogReport { standing, author: authors.get(at).copied().flatten() })
@@ -89,22 +77,15 @@ mod tests {
             |(term, author, last)| LogId::<u64>::new(CommittedLeaderId::new(term, author), last);
         for (a, b) in ends().flat_map(|a| ends().map(move |b| (a, b))) {
             let both = [report(a.0, a.1, a.2), report(b.0, b.1, b.2)];
-            assert_eq!(
-                both[0].rank(&both).cmp(&both[1].rank(&both)),
-                id(a).cmp(&id(b)),
-                "{a:?} {b:?}"
-            );
+            assert_eq!(both[0].rank().cmp(&both[1].rank()), id(a).cmp(&id(b)), "{a:?} {b:?}");
         }
     }
 
     #[test]
-    fn earlier_releases_read_the_payload_and_are_ordered_by_index() {
+    fn the_payload_begins_with_the_standings_and_keeps_the_authors() {
         let new = report(4, 2, 10);
         let payload = encode(std::slice::from_ref(&new)).unwrap();
         assert_eq!(decode(&payload, NodeId(7)).unwrap().author, Some(NodeId(2)));
         assert_eq!(postcard::from_bytes::<Vec<Standing>>(&payload).unwrap()[0], new.standing);
-        let released = postcard::to_stdvec(&vec![report(4, 1, 11).standing]).unwrap();
-        let both = [new, decode(&released, NodeId(7)).unwrap()];
-        assert!(both[0].rank(&both) < both[1].rank(&both));
     }
 }

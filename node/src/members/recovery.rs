@@ -267,13 +267,10 @@ fn refusal_by_unlisted(
     members: &[RaftLogReport],
     unlisted_nodes: &[(String, RaftLogReport)],
 ) -> Option<String> {
-    let end = |report: &RaftLogReport| {
-        report.rank(members.iter().chain(unlisted_nodes.iter().map(|(_, report)| report)))
-    };
-    let newest = members.iter().map(end).max();
+    let newest = members.iter().map(RaftLogReport::rank).max();
     let (who, stranger) = unlisted_nodes
         .iter()
-        .find(|(_, report)| report.leader.is_some() || Some(end(report)) > newest)?;
+        .find(|(_, report)| report.leader.is_some() || Some(report.rank()) > newest)?;
     let has = if stranger.leader.is_some() { "a working majority" } else { "newer metadata" };
     Some(format!(
         "the data directory of the node that was asked is an old copy: it does not know {who}, \
@@ -293,7 +290,7 @@ fn judge(standings: &[RaftLogReport], map: &ClusterMap) -> (NodeId, Option<Strin
     // Of equal logs, prefer the one that is applied further, and then the lowest node id.
     let newest = reported
         .clone()
-        .max_by_key(|report| (report.rank(standings), report.applied, u64::MAX - report.node.0));
+        .max_by_key(|report| (report.rank(), report.applied, u64::MAX - report.node.0));
     let Some(newest) = newest else {
         return (NodeId(0), Some("no node has reported the state of its metadata log".to_owned()));
     };

@@ -32,8 +32,8 @@ use super::{
 use crate::{proposals, routing::RoutingSnapshot, shard::SeriesRows};
 
 /// The code that refuses a late part if one of its fields now has another type, or exceeds the
-/// limit on fields. After this code every released client routes its rows again, and then fails
-/// only the rows that have that field.
+/// limit on fields. After this code a client routes its rows again, and then fails only the
+/// rows that have that field.
 pub(crate) const ROUTE_AGAIN: Code = Code::OutOfGroup;
 
 /// The result of renumbering a late part: the part with current field ids, or the fields that must

@@ -71,8 +71,8 @@ impl LocalReplicas {
         let header = batch.header();
         let part = header.part;
 
-        // The epoch is checked before ownership, because released clients look up the shard's new
-        // owners only after a `StaleEpoch`.
+        // The epoch is checked before ownership, because clients look up the shard's new owners
+        // only after a `StaleEpoch`.
         if let BatchOrigin::Live { epoch, .. } = origin
             && snapshot.shard(part.shard).is_some_and(|place| place.epoch != epoch)
             && !self.cx.has_left(self.cx.node)

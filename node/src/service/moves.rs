@@ -3,9 +3,8 @@
 //!
 //! Invariants: a dry run applies the wish to a copy of the map by the state machine's own rules, so
 //! it is refused exactly when the wish would be. The number of copies that each group requires is
-//! recorded before any change that would make it unknown, but never by an upgrade alone, because a
-//! cluster cannot go back to a released version afterwards. [`crate::tasks::moves`] carries the
-//! plans out.
+//! recorded before any change that would make it unknown, but never by an upgrade alone.
+//! [`crate::tasks::moves`] carries the plans out.
 
 use std::{sync::Arc, time::Duration};
 

@@ -385,10 +385,10 @@ impl NodeServices {
         Marked { answer: answer(MARKS_METRIC, added) }
     }
 
-    /// Adds repair marks for the targets whose hints were refused for lack of space, because
-    /// clients up to 0.1.7 send no mark for them. Comparisons would deliver the rows too, but only
-    /// the mark shows the target as behind until then. If another node accepts the hint, or this
-    /// node refuses its copy, the mark costs one needless comparison.
+    /// Adds repair marks for the targets whose hints were refused for lack of space, because the
+    /// client may send none. Comparisons would deliver the rows too, but only the mark shows the
+    /// target as behind until then. If another node accepts the hint, or this node refuses its
+    /// copy, the mark costs one needless comparison.
     async fn mark_refused(&self, batch: &EncodedBatch, hints: &[HintAnswer]) {
         let from = batch.header().min_time;
         let to = batch.header().max_time;

@@ -50,7 +50,7 @@ impl ReplySink {
         self.more_with(message, &(), payload).await
     }
 
-    /// Like [`Self::more`], with data appended to the message that earlier releases skip.
+    /// Like [`Self::more`], with data appended to the message.
     pub(crate) async fn more_with<M: Message, T: Serialize>(
         &mut self,
         message: &M,

@@ -142,21 +142,18 @@ pub(crate) async fn end_outdated(cx: Arc<NodeContext>, shards: ShardStore) {
     let mut timer = cx.ticks().every(cx.config.housekeeping());
     let mut logged = None;
     let mut notice = HeldGroupNotice::new(EarlyEndCause::Outdated);
-    let mut early_ends = Vec::new();
     loop {
         timer.tick().await;
         let map = cx.meta.map();
-        let leads = cx.meta.leads().is_some();
-        let before = std::mem::replace(&mut early_ends, wanted_ends(&map, cx.clocks.now()));
+        let early_ends = wanted_ends(&map, cx.clocks.now());
         notice.update(&cx, &shards, &early_ends).await;
+        if cx.meta.leads().is_none() {
+            continue;
+        }
 
         for &(id, at) in &early_ends {
             let Some((_, group)) = map.group(id) else { continue };
-            // Normally the Raft leader ends a group. But a leader that runs release 0.1.6 overlooks
-            // some groups, so another node steps in if the group still needs ending at its next
-            // check.
-            let has_turn = leads || before.iter().any(|(known, _)| *known == id);
-            if !has_turn || !large_groups::may_end(group, cx.clocks.now()) {
+            if !large_groups::may_end(group, cx.clocks.now()) {
                 continue;
             }
             match large_groups::end(&cx, &shards, group, at).await {

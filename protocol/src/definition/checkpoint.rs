@@ -1,6 +1,6 @@
 //! The stored state of the continuous queries, from which another gateway resumes them when it
 //! takes over. This checkpoint holds what the smaller [progress](super::Progress) records lack,
-//! such as the time windows that may have received late points. It exists since protocol 1.5.
+//! such as the time windows that may have received late points.
 //!
 //! Invariants: nodes only store these records, and change them only when a query is created or
 //! restored. A checkpoint may be minutes old, but it is consistent. Its cursors say how far each

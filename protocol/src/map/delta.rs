@@ -326,7 +326,7 @@ impl MapChange {
     }
 
     /// Whether this change is sent only to nodes. It concerns data that a client's map does not
-    /// have, and older clients could not decode it.
+    /// have.
     #[must_use]
     pub const fn is_for_nodes(&self) -> bool {
         matches!(

@@ -2,8 +2,7 @@
 //! shards. This includes the number of copies that each group should have.
 //!
 //! Invariants: only nodes hold the wishes. They stay empty until the first [`Wish`] is applied. So
-//! merely upgrading a node starts no moves, and leaves its metadata identical to that of members on
-//! an older release.
+//! merely upgrading a node starts no moves.
 
 use serde::{Deserialize, Serialize};
 

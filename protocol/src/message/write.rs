@@ -72,10 +72,10 @@ pub struct Written {
     pub buffered: bool,
 }
 
-/// A [`Write`] with the field that protocol 1.4 appends to it. It has the same op.
+/// A [`Write`] with one more field, which a minimal client leaves out. It has the same op.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedWrite {
-    /// The fields that earlier minor versions also have.
+    /// The fields that a minimal client also knows.
     pub write: Write,
     /// Whether the batch's version is ahead of the sender's clock. Other writers must then learn
     /// that version, so that their later writes get higher ones.
@@ -85,7 +85,7 @@ pub struct OrderedWrite {
 /// The answer to [`OrderedWrite`]: a [`Written`] with one more field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedWritten {
-    /// The fields that earlier minor versions also have.
+    /// The fields that a minimal client also knows.
     pub written: Written,
     /// The highest version that other connections have written to this node with `is_ahead` set,
     /// which marks a version that is ahead of its writer's clock. To overwrite the values of those

@@ -6,8 +6,7 @@
 //! public [`Output`](super::Output) cannot gain a `Groups` variant, because that would break
 //! programs that match on all of its variants.
 //!
-//! Invariant: a selection without a grouping is encoded exactly as it was before minor version 5 of
-//! the protocol added groupings. So older nodes can still read it.
+//! Invariant: a selection without a grouping has no byte for one.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

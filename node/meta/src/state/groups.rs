@@ -220,7 +220,7 @@ fn clip(policy: &Policy, wanted: &[(i64, i64)], time: i64, bounds: (i64, i64)) -
 }
 
 /// The owners of each shard of a group that the command at `index` makes. No node is drained or
-/// nearly full before a command of minor 3, so members of earlier releases compute the same owners.
+/// nearly full before a command of minor 3, so replaying an old log gives the same owners.
 #[doc(hidden)]
 pub fn placed_owners(map: &ClusterMap, replication: u32, index: u64) -> Vec<Vec<NodeId>> {
     let takers = map.active_nodes().filter(|node| !map.is_draining(node.id));

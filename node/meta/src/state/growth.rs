@@ -2,8 +2,7 @@
 //! group covers several weeks instead of one, so that little data needs few shards.
 //!
 //! Invariants: a policy gets its record only by a command of minor 7, so replaying an old log gives
-//! the same result as before. The record stays when an operator chooses a duration, because 0.1.6
-//! ends grown groups early only if their policy has one.
+//! the same result as before. The record stays when an operator chooses a duration.
 
 use quorate_protocol::{
     change::Outcome,

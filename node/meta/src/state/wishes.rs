@@ -3,9 +3,9 @@
 //! copies that each group should have.
 //!
 //! Invariants: before the first wish nothing is recorded, and no command of an earlier version
-//! records anything, so members of earlier releases reach the same state from the same log. From
-//! then on a group keeps its number of copies until an operator asks for another one. Only members
-//! are listed as draining, and at least one member is not.
+//! records anything, so replaying an old log gives the same state as before. From then on a group
+//! keeps its number of copies until an operator asks for another one. Only members are listed as
+//! draining, and at least one member is not.
 
 use std::sync::Arc;
 
