@@ -645,7 +645,7 @@ fn check_additions(select: &Select) -> Result<(), Error> {
             own.measurement.is_some()
                 || own.offset.is_some()
                 || own.fill.is_some()
-                || own.ignored_tags().next().is_some()
+                || !own.ignored.is_empty()
         })
     };
     if let Some(call) = select.find(&reads_elsewhere) {

@@ -7,7 +7,7 @@
 //! `bound`. `parser` builds the statements of `ast` and `admin` from the tokens. It uses `forms`
 //! for the first words of a statement and `pattern` for regular expressions. `print` turns
 //! statements back into text, and `shorten` shortens the error messages that quote them.
-//! `additions` says how the tree holds the expressions that InfluxDB does not have.
+//! `additions` has the parts of the tree that InfluxDB does not have.
 //!
 //! The parser charges its work and memory to a `meter`. `chains` then turns long chains of tests
 //! into set lookups, and `size` measures the memory of the result.

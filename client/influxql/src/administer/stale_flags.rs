@@ -6,10 +6,7 @@
 use crate::{
     ast::{Expr, Select},
     plan::is_scalar,
-    syntax::{
-        additions::{CASE, COALESCE},
-        shorten,
-    },
+    syntax::{additions::COALESCE, shorten},
 };
 
 /// Returns why the statement of a continuous query may keep outdated values, if it may.
@@ -37,9 +34,9 @@ fn nullable_case(expr: &Expr) -> Option<&Expr> {
     let is_null = |value: &Expr| matches!(value, Expr::Name { name, cast: None } if name.eq_ignore_ascii_case("null"));
 
     match expr {
-        Expr::Call { name, arguments } if name == CASE => {
-            let mut values = arguments.chunks(2).filter_map(<[Expr]>::last);
-            let lacks_else = arguments.len().is_multiple_of(2);
+        Expr::Case(branches) => {
+            let mut values = branches.iter().map(|branch| &branch.value);
+            let lacks_else = branches.iter().all(|branch| branch.condition.is_some());
             if lacks_else || values.clone().any(is_null) {
                 Some(expr)
             } else {

@@ -15,7 +15,6 @@ use super::{Place, find};
 use crate::{
     ast::{Expr, Field, Fill, Input, Matcher, Operator, Select},
     plan::is_scalar,
-    syntax::additions::CASE,
 };
 
 /// Looks up the value of a tag, and returns `None` if it is not known. A tag that a series lacks
@@ -275,7 +274,7 @@ fn may_be_named(column: &Field, name: &str) -> bool {
         name.strip_prefix(own).is_some_and(|rest| rest.is_empty() || rest.starts_with('_'))
     };
     match (&column.alias, &column.expr) {
-        (None, Expr::Call { name: own, .. }) if own == CASE => has_prefix("case"),
+        (None, Expr::Case(_)) => has_prefix("case"),
         (Some(own), _) | (None, Expr::Call { name: own, .. }) => has_prefix(own),
         _ => true,
     }

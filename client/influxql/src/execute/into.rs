@@ -199,8 +199,9 @@ fn reads_measurement(
     context: &Context,
 ) -> bool {
     let is_read_by_call = |name: &str| {
-        let reads_it =
-            |expr: &Expr| CallClauses::of(expr).is_some_and(|own| own.measurement == Some(name));
+        let reads_it = |expr: &Expr| {
+            CallClauses::of(expr).is_some_and(|own| own.measurement.as_deref() == Some(name))
+        };
         select.fields.iter().any(|field| field.expr.find(&reads_it).is_some())
     };
 

@@ -67,7 +67,7 @@ fn indicator(
 
 fn forecast(name: &str, arguments: &[Expr]) -> Result<ForecastArguments, Error> {
     arity(name, arguments, 3, 3)?;
-    if !matches!(arguments.first(), Some(Expr::Call { .. })) {
+    if !arguments.first().is_some_and(Expr::is_call_or_case) {
         refuse!("must use aggregate function with {name}, as in {name}(mean(field), 10, 4)");
     }
     Ok(ForecastArguments {

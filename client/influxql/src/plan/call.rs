@@ -21,7 +21,7 @@ use crate::{
     operator::{AggregateFunction, IndicatorFormula, SeriesTransform},
     syntax::{
         Name,
-        additions::{CASE, CallClauses, INSTEAD_OF_NOT, is_choice},
+        additions::{CaseBranch, INSTEAD_OF_NOT, split_clauses},
     },
 };
 
@@ -73,7 +73,7 @@ impl PlannedCall {
             format!("{name}({inner}(field){}{unit})", rest.collect::<String>())
         };
 
-        if lacks_unit && matches!(arguments, [Expr::Call { .. }]) {
+        if lacks_unit && arguments[0].is_call_or_case() {
             refuse!(
                 "months and years differ in length, so {name}() needs a unit, as in {}; \
                  difference() gives the change from one window to the next",
@@ -94,6 +94,9 @@ impl PlannedCall {
         let mut call = match (arguments.first(), windows) {
             (Some(Expr::Call { name: inner, .. }), _) if is_scalar(inner) => {
                 refuse!("{name}() does not take {inner}(); compute that in a subquery")
+            }
+            (Some(Expr::Case(_)), _) => {
+                refuse!("{name}() does not take CASE(); compute that in a subquery")
             }
             (Some(Expr::Call { .. }), None) => {
                 refuse!("{name} aggregate requires a GROUP BY interval, such as GROUP BY time(1m)")
@@ -214,7 +217,7 @@ impl PlannedCall {
 
     /// Creates the call of an aggregate or a selector.
     fn aggregate_call(name: &str, arguments: &[Expr], scope: &SelectScope) -> Result<Self, Error> {
-        let (arguments, _) = CallClauses::split(arguments);
+        let (arguments, _) = split_clauses(arguments);
         let (aggregate, arguments) = match arguments {
             [Expr::Call { name: inner, arguments }] if name == "count" && inner == "distinct" => {
                 arity(inner, arguments, 1, 1)?;
@@ -263,10 +266,10 @@ fn variable(
 ) -> Result<ResolvedVariable, Error> {
     match argument {
         Some(Expr::Name { name, cast }) => Ok(scope.variable(name, *cast)),
-        Some(Expr::Call { name, arguments }) if name == CASE => {
+        Some(case @ Expr::Case(branches)) => {
             refuse!(
                 "expected field argument in {function}(); {}",
-                instead_of_case(function, arguments, scope)
+                instead_of_case(function, case, branches, scope)
             )
         }
         Some(Expr::Call { .. } | Expr::Binary { .. }) => {
@@ -276,10 +279,15 @@ fn variable(
     }
 }
 
-/// Returns the advice for a `CASE` with these parts as the argument of a function.
-fn instead_of_case(function: &str, parts: &[Expr], scope: &SelectScope) -> String {
+/// Returns the advice for a `CASE` with these branches as the argument of a function.
+fn instead_of_case(
+    function: &str,
+    case: &Expr,
+    branches: &[CaseBranch],
+    scope: &SelectScope,
+) -> String {
     let is_field = |expr: &Expr| matches!(expr, Expr::Name { name, cast } if matches!(scope.role(name, *cast), NameRole::Field(_)));
-    let field = match parts.iter().find_map(|part| part.find(&is_field)) {
+    let field = match case.find(&is_field) {
         Some(field) => field.to_string(),
         None => {
             let mut fields =
@@ -288,14 +296,16 @@ fn instead_of_case(function: &str, parts: &[Expr], scope: &SelectScope) -> Strin
         }
     };
 
-    let call = match parts {
-        [condition, value, ..]
+    let call = match branches.first() {
+        Some(CaseBranch { condition: Some(condition), value })
             if is_field(value) && matches!(function, "sum" | "mean" | "min" | "max") =>
         {
             format!("{function}({value} WHERE {condition})")
         }
-        [condition, ..] => format!("count({field} WHERE {condition})"),
-        [] => format!("count({field})"),
+        Some(CaseBranch { condition: Some(condition), .. }) => {
+            format!("count({field} WHERE {condition})")
+        }
+        _ => format!("count({field})"),
     };
     format!(
         "choose the rows in the call, as in {call}, or compute the CASE in a subquery that also selects a field, \
@@ -425,7 +435,7 @@ pub(crate) fn least_windows(expr: &Expr) -> usize {
     }
     match inner {
         // `CASE` and `coalesce` can fall back to another value if one has too few windows.
-        Expr::Call { name, .. } if is_choice(name) => 1,
+        _ if inner.is_choice() => 1,
         _ if transforms.is_empty() => expr.children().map(least_windows).max().unwrap_or(1),
         Expr::Call { name, .. } if !matches!(name.as_str(), "distinct" | "sample") => {
             let values = transforms.iter().fold(1, |rows, transform| transform.values_for(rows));

@@ -75,8 +75,9 @@ impl CallRows {
             if all.iter().all(|known| *known.text != text) {
                 allowance
                     .spend(SOURCE_COST + windows.map_or(0, |windows| windows.cost(&(0..0), 2)))?;
-                allowance.hold(clauses.ignored_tags().map(|tag| NAME_BYTES + tag.len()).sum())?;
-                let condition_bytes = clauses.condition.map_or(0, WhereConjunct::most_bytes);
+                allowance.hold(clauses.ignored.iter().map(|tag| NAME_BYTES + tag.len()).sum())?;
+                let condition_bytes =
+                    clauses.condition.as_ref().map_or(0, WhereConjunct::most_bytes);
                 allowance.hold(2 * (size_of::<Self>() + text.len()) + condition_bytes)?;
                 all.push(Self::new(clauses, text.into(), clock, windows)?);
             }
@@ -85,12 +86,13 @@ impl CallRows {
     }
 
     fn new(
-        clauses: CallClauses<'_>,
+        clauses: &CallClauses,
         text: Arc<str>,
         clock: StatementClock,
         windows: Option<GroupByWindows>,
     ) -> Result<Self, Error> {
-        if clauses.condition.is_some_and(|all| all.find_outside_dates(&is_time).is_some()) {
+        let condition = clauses.condition.as_ref();
+        if condition.is_some_and(|all| all.find_outside_dates(&is_time).is_some()) {
             refuse!(
                 "the WHERE inside a function call can use time only through date_part(), as in \
                  date_part('hour', time) >= 22; put the range into the \
@@ -98,10 +100,10 @@ impl CallRows {
             );
         }
 
-        let (_, conditions) = time::split(clauses.condition, clock)?;
+        let (_, conditions) = time::split(condition, clock)?;
         Ok(Self {
             text,
-            measurement: clauses.measurement.map(|name| Bytes::from(name.to_owned())),
+            measurement: clauses.measurement.clone().map(Bytes::from),
             scope: None,
             own_condition_count: conditions.len(),
             conditions: conditions.into_iter().map(WhereConjunct::new).collect::<Result<_, _>>()?,
@@ -109,7 +111,7 @@ impl CallRows {
                 .offset
                 .map(|offset| TimeShift::new(offset, windows, clock.now))
                 .transpose()?,
-            ignored: IgnoredTags::new(clauses.ignored_tags()),
+            ignored: IgnoredTags::new(clauses.ignored.iter().map(String::as_str)),
             drops_condition: false,
             fill: clauses.fill,
             merges_series: false,

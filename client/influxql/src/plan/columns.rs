@@ -18,7 +18,7 @@ use crate::{
     annotations::{SAMPLE_BITS, is_annotation},
     ast::{Cast, Expr, Field},
     error::Error,
-    syntax::{SyntaxTreeSize, additions::CASE},
+    syntax::SyntaxTreeSize,
 };
 
 /// The most columns of a statement. Wildcards in nested subqueries could otherwise multiply without
@@ -218,7 +218,7 @@ fn matches(
 fn pattern_argument(expr: &Expr) -> Option<(&str, &Expr)> {
     let Expr::Call { name, arguments } = expr else { return None };
     match arguments.first()? {
-        _ if matches!(name.as_str(), "distinct" | "top" | "bottom" | CASE) => None,
+        _ if matches!(name.as_str(), "distinct" | "top" | "bottom") => None,
         pattern if is_pattern(pattern) => Some((name, pattern)),
         inner => pattern_argument(inner),
     }
@@ -238,7 +238,7 @@ fn with_argument(expr: &Expr, field: &str) -> Expr {
 /// `mean_sum`.
 fn name_of(expr: &Expr) -> String {
     match expr {
-        Expr::Call { name, .. } if name == CASE => name.to_ascii_lowercase(),
+        Expr::Case(_) => "case".to_owned(),
         Expr::Name { name, .. } | Expr::Call { name, .. } => name.clone(),
         _ => expr
             .children()

@@ -79,7 +79,8 @@ fn check_integrals(select: &Select) -> Result<(), Error> {
     let has_gaps = leaves_out_dates(select);
     let bridges_gaps = |expr: &Expr| {
         matches!(expr, Expr::Call { name, .. } if name == "integral")
-            && (has_gaps || CallClauses::of(expr).is_some_and(|own| tests_dates(own.condition)))
+            && (has_gaps
+                || CallClauses::of(expr).is_some_and(|own| tests_dates(own.condition.as_ref())))
     };
 
     if let Some(call) = select.fields.iter().find_map(|field| field.expr.find(&bridges_gaps)) {

@@ -21,7 +21,7 @@ use crate::{
     column::RowFrame,
     error::Error,
     operator::{CaseArm, CaseExpression, ColumnExpression, DatePart, MathFunction},
-    syntax::additions::{CASE, COALESCE, DATE_PART, is_choice},
+    syntax::additions::{COALESCE, CaseBranch, DATE_PART},
 };
 
 /// The maximum number of steps for matching a constant against a pattern. Planning cannot yield,
@@ -31,7 +31,7 @@ const MAX_STEPS: usize = 1 << 16;
 /// Whether a function computes with the values or the time of one row, and does not read rows
 /// itself.
 pub(crate) fn is_scalar(name: &str) -> bool {
-    MathFunction::named(name).is_some() || is_choice(name) || name == DATE_PART
+    MathFunction::named(name).is_some() || name == COALESCE || name == DATE_PART
 }
 
 /// Lowers an expression. `leaf` lowers its names, `date_part()`, and the calls of functions that
@@ -57,8 +57,15 @@ pub(super) fn lower(
         }
         Expr::And(parts) => joined(all(parts)?, false),
         Expr::Or(parts) => joined(all(parts)?, true),
-        Expr::Name { .. } => leaf(expr)?,
-        Expr::Call { name, arguments } if is_choice(name) => lower_case(name, arguments, leaf)?,
+        Expr::Name { .. } | Expr::Clauses(_) => leaf(expr)?,
+        Expr::Case(branches) => lower_case(branches, leaf)?,
+        Expr::Call { name, arguments } if name == COALESCE => {
+            if arguments.len() < 2 {
+                refuse!("coalesce() takes at least two values, as in coalesce(max(v), 0)");
+            }
+            let arms = all(arguments)?.into_iter().map(|value| CaseArm { condition: None, value });
+            ColumnExpression::Choice(CaseExpression::new(arms.collect()))
+        }
         Expr::Call { name, arguments } => match MathFunction::named(name) {
             Some(math) => {
                 arity(name, arguments, math.arguments(), math.arguments())?;
@@ -107,20 +114,13 @@ fn lower_compared(
     }
 }
 
-/// Lowers `CASE` or `coalesce`.
 fn lower_case(
-    name: &str,
-    arguments: &[Expr],
+    branches: &[CaseBranch],
     leaf: &mut impl FnMut(&Expr) -> Result<ColumnExpression, Error>,
 ) -> Result<ColumnExpression, Error> {
-    if name == COALESCE && arguments.len() < 2 {
-        refuse!("coalesce() takes at least two values, as in coalesce(max(v), 0)");
-    }
-
     let mut arms = Vec::new();
-    for arm in arguments.chunks(if name == CASE { 2 } else { 1 }) {
-        let [condition @ .., value] = arm else { continue };
-        let condition = condition.first();
+    for CaseBranch { condition, value } in branches {
+        let condition = condition.as_ref();
         condition.map(check_form).transpose()?;
 
         let condition = condition.map(|condition| lower(condition, leaf)).transpose()?;
@@ -131,10 +131,7 @@ fn lower_case(
 
 /// Refuses a wildcard in `CASE` or `coalesce`, where it would not say which values belong together.
 pub(super) fn check_choices(expr: &Expr) -> Result<(), Error> {
-    let has_wildcard = |part: &Expr| {
-        matches!(part, Expr::Call { name, .. } if is_choice(name))
-            && part.find_in_values(&is_pattern).is_some()
-    };
+    let has_wildcard = |part: &Expr| part.is_choice() && part.find_in_values(&is_pattern).is_some();
     if expr.find(&has_wildcard).is_some() {
         refuse!("CASE and coalesce() take no wildcard; name each field, as in coalesce(max(v), 0)");
     }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     ast::{Expr, Operator},
-    syntax::additions::{CASE, COALESCE, is_choice},
+    syntax::additions::{COALESCE, CaseBranch},
 };
 
 /// The clause in which an expression appears.
@@ -33,8 +33,7 @@ pub(super) fn converted<'e>(
     clause: EnclosingClause,
     scope: &SelectScope,
 ) -> Cow<'e, Expr> {
-    let chooses = |part: &Expr| matches!(part, Expr::Call { name, .. } if is_choice(name));
-    if expr.find(&chooses).is_none() {
+    if expr.find(&Expr::is_choice).is_none() {
         return Cow::Borrowed(expr);
     }
 
@@ -44,22 +43,26 @@ pub(super) fn converted<'e>(
 }
 
 fn convert(expr: &mut Expr, clause: EnclosingClause, scope: &SelectScope) {
+    let convert_value = |value: &mut Expr| {
+        convert(value, clause, scope);
+        if matches!(clause, EnclosingClause::Where) && may_be_tag(value, scope) {
+            *value = null_if_empty(value);
+        }
+    };
+
     match expr {
-        Expr::Call { name, arguments } if is_choice(name) => {
-            for arm in arguments.chunks_mut(if name == CASE { 2 } else { 1 }) {
-                for part in arm.iter_mut() {
-                    convert(part, clause, scope);
-                }
-                match (clause, arm) {
-                    (EnclosingClause::Where, [.., value]) if may_be_tag(value, scope) => {
-                        *value = null_if_empty(value);
-                    }
-                    (EnclosingClause::Column, [condition, _]) => {
-                        compare_as_in_where(condition, scope)
-                    }
-                    _ => {}
+        Expr::Case(branches) => {
+            for CaseBranch { condition, value } in branches {
+                convert_value(value);
+                let Some(condition) = condition else { continue };
+                convert(condition, clause, scope);
+                if matches!(clause, EnclosingClause::Column) {
+                    compare_as_in_where(condition, scope);
                 }
             }
+        }
+        Expr::Call { name, arguments } if name == COALESCE => {
+            arguments.iter_mut().for_each(convert_value);
         }
         // Leave aggregates unchanged, because their text identifies them. Their own `WHERE` is
         // converted when it is planned.
@@ -104,7 +107,7 @@ fn may_be_tag(expr: &Expr, scope: &SelectScope) -> bool {
 /// Turns an empty tag value into null. No stored tag has an empty value, so this loses nothing.
 fn null_if_empty(tag: &Expr) -> Expr {
     let is_present = Expr::binary(Operator::NotEqual, tag.clone(), Expr::Text(String::new()));
-    Expr::Call { name: CASE.to_owned(), arguments: vec![is_present, tag.clone()] }
+    Expr::Case(vec![CaseBranch { condition: Some(is_present), value: tag.clone() }])
 }
 
 fn empty_if_null(tag: &Expr) -> Expr {

@@ -25,7 +25,7 @@ use crate::{
     ast::{Cast, Expr, Field, Fill, Select},
     error::Error,
     operator::{AggregateFunction, ColumnExpression},
-    syntax::additions::{CallClauses, is_choice},
+    syntax::additions::CallClauses,
 };
 
 /// Variables that are numbered in the order of their first use.
@@ -173,9 +173,8 @@ impl SelectOutputs {
                 .map_or(ColumnExpression::Null, |call| ColumnExpression::Column(*call))),
         };
 
-        let chooses = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if is_choice(name));
         let expressions = fields.iter().map(|field| {
-            let has_choice = field.expr.find(&chooses).is_some();
+            let has_choice = field.expr.find(&Expr::is_choice).is_some();
             let mut column = Cow::Borrowed(&field.expr);
             if has_choice && sees_fields {
                 shared_names::resolve_column(column.to_mut(), scope, expansion)?;

@@ -96,6 +96,11 @@ fn rewritten(
         match part {
             // The text of an aggregate identifies it, and its own `WHERE` is resolved by itself.
             Expr::Call { name, arguments } if is_scalar(name) => unvisited.extend(arguments),
+            Expr::Case(branches) => {
+                for branch in branches {
+                    unvisited.extend(branch.condition.iter_mut().chain([&mut branch.value]));
+                }
+            }
             Expr::And(parts) | Expr::Or(parts) => unvisited.extend(parts),
             Expr::Binary { left, right, .. } => unvisited.extend([&mut **left, &mut **right]),
             _ => {}

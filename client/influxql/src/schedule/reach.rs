@@ -8,7 +8,6 @@ use crate::{
     ast::{Expr, Fill, Input, Order, Select},
     error::Error,
     plan,
-    syntax::additions::is_clause,
 };
 
 /// The functions whose result in a window depends only on the points of that window.
@@ -32,7 +31,7 @@ const WINDOW_LOCAL_FUNCTIONS: [&str; 15] = [
 
 /// Whether a call's result in a window depends on no other window.
 pub(super) fn is_local(name: &str) -> bool {
-    WINDOW_LOCAL_FUNCTIONS.contains(&name) || plan::is_scalar(name) || is_clause(name)
+    WINDOW_LOCAL_FUNCTIONS.contains(&name) || plan::is_scalar(name)
 }
 
 fn is_forecast(name: &str) -> bool {
@@ -112,8 +111,7 @@ fn windows(select: &Select, count: WindowCountFn) -> Result<(i64, i64), Error> {
 
 /// Whether this is an operator with a call on both sides, such as `sum(a) / count(b)`.
 fn joins_calls(expr: &Expr) -> bool {
-    let has_call =
-        |operand: &Expr| operand.find(&|node: &Expr| matches!(node, Expr::Call { .. })).is_some();
+    let has_call = |operand: &Expr| operand.find(&Expr::is_call_or_case).is_some();
     matches!(expr, Expr::Binary { left, right, .. } if has_call(left) && has_call(right))
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use chrono_tz::Tz;
 use quorate_client::admin::PolicyOptions;
 
+pub use super::additions::{CallClauses, CallFill, CallOffset, CaseBranch};
 pub(crate) use super::pattern::Pattern;
 
 /// The maximum height of an expression's tree.
@@ -249,18 +250,16 @@ pub enum Expr {
     /// A duration in nanoseconds, which may be negative.
     Duration(i64),
     /// A call of a function, also of `now()` and `time()`.
-    ///
-    /// Names in upper case stand for syntax. The arguments of `CASE` are its conditions and values
-    /// in turn, and then the value of `ELSE`. The clauses of a call are its last arguments: `FROM`
-    /// with a text, `WHERE` with a condition, `OFFSET` with a duration or an integer number of
-    /// months, `IGNORING` with a text for each tag, and `FILL` with the duration of
-    /// `fill(previous)`, if it has one.
     Call {
         /// The name of the function, in lower case.
         name: String,
         /// Its arguments.
         arguments: Vec<Self>,
     },
+    /// The clauses of a call, such as its own `WHERE`. They are its last argument.
+    Clauses(Box<CallClauses>),
+    /// `CASE WHEN … THEN … ELSE … END`.
+    Case(Vec<CaseBranch>),
     /// Arithmetic or a comparison.
     Binary {
         /// The operator.
@@ -287,9 +286,13 @@ impl Expr {
         let (sides, list): (_, &[Self]) = match self {
             Self::Binary { left, right, .. } => (Some([&**left, &**right]), &[]),
             Self::Call { arguments: list, .. } | Self::And(list) | Self::Or(list) => (None, list),
+            Self::Clauses(clauses) => (None, clauses.condition.as_slice()),
             _ => (None, &[]),
         };
-        sides.into_iter().flatten().chain(list)
+        let branches = if let Self::Case(branches) = self { &branches[..] } else { &[] };
+        let in_branches =
+            branches.iter().flat_map(|branch| branch.condition.iter().chain([&branch.value]));
+        sides.into_iter().flatten().chain(list).chain(in_branches)
     }
 
     /// The first expression that passes a test: this one, or one at any depth inside it.

@@ -9,7 +9,7 @@ use std::fmt::{self, Display, Formatter};
 use quorate_client::admin::PolicyOptions;
 
 use super::{
-    additions::{CASE, CallClauses},
+    additions::{CaseBranch, split_clauses},
     ast::{
         Action, Calendar, CalendarOffset, Cardinality, Cast, Delete, DeleteKind, Expr, Field, Fill,
         Input, Keys, Manage, Matcher, Measurement, Operator, Order, Page, Pattern, PolicyChange,
@@ -81,7 +81,8 @@ impl Display for Select {
         clause(f, " ORDER BY time ", self.order.map(direction))?;
         if let Some(ranking) = &self.ranking {
             f.write_str(" ORDER BY ")?;
-            let begins_with_name = matches!(ranking.key, Expr::Name { .. } | Expr::Call { .. });
+            let begins_with_name =
+                matches!(ranking.key, Expr::Name { .. }) || ranking.key.is_call_or_case();
             operand(f, &ranking.key, !begins_with_name)?;
             f.write_str(if ranking.descending { " DESC" } else { " ASC" })?;
         }
@@ -197,13 +198,15 @@ impl Display for Expr {
                 let length = short(std::time::Duration::from_nanos(ns.unsigned_abs()));
                 write!(f, "{}{length}", if *ns < 0 { "-" } else { "" })
             }
-            Self::Call { name, arguments } if name == CASE => case(f, arguments),
+            Self::Case(branches) => case(f, branches),
+            Self::Clauses(clauses) => clauses.fmt(f),
             Self::Call { name, arguments } => {
-                let (arguments, clauses) = CallClauses::split(arguments);
+                let (arguments, clauses) = split_clauses(arguments);
                 if name == "distinct" { f.write_str(name) } else { Name(name).fmt(f) }?;
                 f.write_str("(")?;
                 clause(f, "", arguments)?;
-                write!(f, "{clauses})")
+                clause(f, "", clauses)?;
+                f.write_str(")")
             }
             Self::Binary { op, left, right } => {
                 // Operators of the same level are left-associative.
@@ -217,20 +220,20 @@ impl Display for Expr {
     }
 }
 
-fn case(f: &mut Formatter<'_>, arguments: &[Expr]) -> fmt::Result {
+fn case(f: &mut Formatter<'_>, branches: &[CaseBranch]) -> fmt::Result {
     // A field named `case` needs parentheses, because together with the next `WHEN` it would begin
     // another `CASE`.
     let is_ambiguous =
-        |expr: &Expr| matches!(expr, Expr::Name { name, .. } if name.eq_ignore_ascii_case(CASE));
+        |expr: &Expr| matches!(expr, Expr::Name { name, .. } if name.eq_ignore_ascii_case("case"));
 
-    f.write_str(CASE)?;
-    for arm in arguments.chunks(2) {
-        match arm {
-            [condition, value] => {
+    f.write_str("CASE")?;
+    for CaseBranch { condition, value } in branches {
+        match condition {
+            Some(condition) => {
                 write!(f, " WHEN {condition} THEN ")?;
                 operand(f, value, value.find(&is_ambiguous).is_some())?;
             }
-            other => clause(f, " ELSE ", other)?,
+            None => write!(f, " ELSE {value}")?,
         }
     }
     f.write_str(" END")

@@ -125,6 +125,16 @@ impl SyntaxTreeSize {
                 self.tree += block(name.len());
                 self.list(arguments, Self::expr);
             }
+            Expr::Case(branches) => {
+                self.tree += block(size_of_val(&branches[..]));
+                expr.children().for_each(|part| self.expr(part));
+            }
+            Expr::Clauses(clauses) => {
+                self.tree += block(size_of_val(&**clauses));
+                self.texts([&clauses.measurement]);
+                self.list(&clauses.ignored, |size, tag| size.tree += block(tag.len()));
+                expr.children().for_each(|condition| self.expr(condition));
+            }
             Expr::And(parts) | Expr::Or(parts) => self.list(parts, Self::expr),
             Expr::Binary { left, right, .. } => {
                 self.tree += 2 * block(size_of::<Expr>());

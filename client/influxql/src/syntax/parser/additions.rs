@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::{ParseResult, StatementParser, expression::ExpressionTree};
 use crate::syntax::{
-    additions::{CASE, CallFill, CallOffset, FILL, IGNORING, INSTEAD_OF_NOT, ParsedClauses},
+    additions::{CallClauses, CallFill, CallOffset, CaseBranch, INSTEAD_OF_NOT},
     ast::{Cast, Expr, Field, Fill, Matcher, Measurement, Order, Ranking},
     duration,
     forms::StatementForm,
@@ -43,7 +43,7 @@ const CASE_FORM: &str = "write CASE WHEN status = 'ok' THEN 1 ELSE 0 END";
 impl StatementParser<'_, '_> {
     /// Whether the name that was just taken begins a `CASE`.
     pub(super) fn begins_case(&self, name: &str) -> ParseResult<bool> {
-        if !name.eq_ignore_ascii_case(CASE) || self.next.kind != TokenKind::Name {
+        if !name.eq_ignore_ascii_case("CASE") || self.next.kind != TokenKind::Name {
             return Ok(false);
         }
         if self.is_at_word("WHEN") {
@@ -59,9 +59,10 @@ impl StatementParser<'_, '_> {
 
     /// Parses the rest of a `CASE` expression, after that word.
     pub(super) fn case(&mut self) -> ParseResult<ExpressionTree> {
-        let mut operands = Vec::new();
+        let mut branches = Vec::new();
+        let mut below = 0;
         while self.accept_word("WHEN") {
-            operands.push(self.tree()?);
+            let condition = self.tree()?;
             if self.is_at_word("IS") {
                 return Err(
                     self.unexpected_with_advice("THEN", "instead of IS NULL, write coalesce(v, 0)")
@@ -72,16 +73,21 @@ impl StatementParser<'_, '_> {
                     self.unexpected_with_advice("THEN", self.advice_for_not().unwrap_or(CASE_FORM))
                 );
             }
-            operands.push(self.tree()?);
+            let value = self.tree()?;
+            below = below.max(condition.height).max(value.height);
+            branches.push(CaseBranch { condition: Some(condition.expr), value: value.expr });
         }
 
         if self.accept_word("ELSE") {
-            operands.push(self.tree()?);
+            let value = self.tree()?;
+            below = below.max(value.height);
+            branches.push(CaseBranch { condition: None, value: value.expr });
         }
         if !self.accept(Keyword::End) {
             return Err(self.unexpected_with_advice("END", CASE_FORM));
         }
-        self.call_of(CASE.to_owned(), operands)
+        branches.shrink_to_fit();
+        self.node(Expr::Case(branches), below)
     }
 
     /// Reads the end of a call, and adds its clauses to its arguments.
@@ -98,7 +104,7 @@ impl StatementParser<'_, '_> {
         // Prepare this error now. If the call does not end after its clauses, they are those of the
         // statement, and a parenthesis is missing here.
         let unclosed = self.unexpected(")");
-        let mut clauses = ParsedClauses::default();
+        let mut clauses = CallClauses::default();
         let mut source = None;
         let mut condition = None;
         let mut fill = None;
@@ -109,9 +115,9 @@ impl StatementParser<'_, '_> {
                 condition = Some(self.tree()?);
             } else if clauses.offset.is_none() && self.accept(Offset) {
                 clauses.offset = Some(self.offset()?);
-            } else if clauses.ignored.is_none() && self.accept_word(IGNORING) {
-                clauses.ignored = Some(self.ignored_tags()?);
-            } else if fill.is_none() && self.is_at_word(FILL) {
+            } else if clauses.ignored.is_empty() && self.accept_word("IGNORING") {
+                clauses.ignored = self.ignored_tags()?;
+            } else if fill.is_none() && self.is_at_word("FILL") {
                 fill = Some(self.fill()?);
             } else {
                 break;
@@ -140,15 +146,15 @@ impl StatementParser<'_, '_> {
 
         let height = 1 + condition.as_ref().map_or(1, |condition| condition.height);
         clauses.condition = condition.map(|tree| tree.expr);
-        arguments.extend(clauses.into_arguments().map(|expr| ExpressionTree { expr, height }));
+        arguments.push(ExpressionTree { expr: Expr::Clauses(Box::new(clauses)), height });
         Ok(())
     }
 
     fn is_at_call_clause(&self) -> bool {
         use Keyword::{From, Offset, Where};
         matches!(self.next.kind, TokenKind::Keyword(From | Where | Offset))
-            || self.is_at_word(IGNORING)
-            || (self.is_at_word(FILL)
+            || self.is_at_word("IGNORING")
+            || (self.is_at_word("FILL")
                 && self.lexer.clone().token().kind == TokenKind::Symbol(Symbol::Open))
     }
 
@@ -285,7 +291,7 @@ impl StatementParser<'_, '_> {
         let key = self.expression()?;
         let descending = !self.accept(Keyword::Asc) && self.accept(Keyword::Desc);
 
-        let has_call = |expr: &Expr| expr.find(&|part| matches!(part, Expr::Call { .. })).is_some();
+        let has_call = |expr: &Expr| expr.find(&Expr::is_call_or_case).is_some();
         if !has_call(&key) && !fields.iter().any(|field| has_call(&field.expr)) {
             return Err(self.refuse(instead_of_ordering_rows(&key, descending)));
         }

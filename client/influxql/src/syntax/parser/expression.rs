@@ -160,7 +160,7 @@ impl StatementParser<'_, '_> {
     }
 
     /// Makes a tree of `expr`, whose highest child has `below` levels. Fails if it is too high.
-    fn node(&self, expr: Expr, below: usize) -> ParseResult<ExpressionTree> {
+    pub(super) fn node(&self, expr: Expr, below: usize) -> ParseResult<ExpressionTree> {
         if below < MAX_HEIGHT {
             Ok(ExpressionTree { expr, height: below + 1 })
         } else {
@@ -237,14 +237,7 @@ impl StatementParser<'_, '_> {
         let mut trees = if empty { Vec::new() } else { self.list(Self::item_tree)? };
         let name = name.to_ascii_lowercase();
         self.end_call(&name, &mut trees)?;
-        self.call_of(name, trees)
-    }
 
-    pub(super) fn call_of(
-        &self,
-        name: String,
-        trees: Vec<ExpressionTree>,
-    ) -> ParseResult<ExpressionTree> {
         let below = trees.iter().map(|tree| tree.height).max().unwrap_or(0);
         let mut arguments: Vec<_> = trees.into_iter().map(|tree| tree.expr).collect();
         arguments.shrink_to_fit();
