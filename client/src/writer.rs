@@ -17,6 +17,7 @@ mod key;
 mod open;
 mod send;
 mod shard_queue;
+mod span;
 mod spooled;
 mod state;
 mod stats;
@@ -54,6 +55,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::Instrument;
 pub use writable::Writable;
 
 use self::{
@@ -255,9 +257,10 @@ impl Writer {
         let point = &*self.point(value)?;
         let begun = Instant::now();
         let deadline = begun + self.shared.config.options.timeout;
+        let cost = self.shared.budget_cost(point);
+        self.shared.make_room(cost);
         let budget = Arc::clone(&self.shared.budget);
-        match timeout_at(deadline, budget.acquire_many_owned(self.shared.budget_cost(point))).await
-        {
+        match timeout_at(deadline, budget.acquire_many_owned(cost)).await {
             Ok(Ok(share)) => self.shared.add(point, begun, share),
             Ok(Err(_)) => Err(self.shared.closed()),
             Err(_) => Err(full()),
@@ -272,8 +275,10 @@ impl Writer {
     pub fn try_push<Via>(&self, value: &impl Writable<Via>) -> Result<Pending, PushError> {
         use tokio::sync::TryAcquireError;
         let point = &*self.point(value)?;
+        let cost = self.shared.budget_cost(point);
+        self.shared.make_room(cost);
         let budget = Arc::clone(&self.shared.budget);
-        match budget.try_acquire_many_owned(self.shared.budget_cost(point)) {
+        match budget.try_acquire_many_owned(cost) {
             Ok(share) => self.shared.add(point, Instant::now(), share),
             Err(TryAcquireError::Closed) => Err(self.shared.closed()),
             Err(TryAcquireError::NoPermits) => Err(full()),
@@ -315,15 +320,10 @@ impl Writer {
     #[boxed]
     pub async fn flush(&self) {
         let ends = self.shared.state.locked().ends();
-        self.send_all();
+        self.shared.send_all();
         for end in ends {
             end.cancelled().await;
         }
-    }
-
-    fn send_all(&self) {
-        let jobs = self.shared.state.locked().send_all(&self.shared);
-        self.shared.start(jobs);
     }
 
     /// Counts of points and batches since the writer was created.
@@ -379,6 +379,21 @@ impl SharedWriterState {
         u32::try_from(bytes.min(all)).unwrap_or(u32::MAX)
     }
 
+    /// Ends the linger time of all batches.
+    fn send_all(self: &Arc<Self>) {
+        let jobs = self.state.locked().send_all(self);
+        self.start(jobs);
+    }
+
+    /// Stops holding batches back if half of the budget is in use, or less than `needed` is free.
+    /// Otherwise a push could wait for memory that only the end of a long linger time releases.
+    fn make_room(self: &Arc<Self>, needed: u32) {
+        let wanted = (self.config.budget_bytes / 2).max(needed as usize);
+        if !self.config.linger.is_zero() && self.budget.available_permits() < wanted {
+            self.send_all();
+        }
+    }
+
     fn add(
         self: &Arc<Self>,
         point: &Point,
@@ -413,6 +428,7 @@ impl SharedWriterState {
         let new = || BatchedPoints::new(Batch::new(), self.core.versions.begin_batch(), begun);
         let count = new_points.len();
         let (points, number) = state.fill(key, count, new);
+        points.span.link_to_caller();
         for (point, done, share) in new_points {
             let (measurement, row) = points.batch.push_row(point);
             let row = RowId { measurement: measurement as u32, row };
@@ -437,6 +453,7 @@ impl SharedWriterState {
         AfterPushWork { count, jobs, must_open, waiting }: AfterPushWork,
     ) {
         self.start(jobs);
+        self.make_room(0);
         if must_open {
             self.spawn(open(SendDelayGuard::new(self)));
         }
@@ -496,9 +513,12 @@ impl SharedWriterState {
     /// the task at once, and dropping it takes that lock.
     fn start(&self, jobs: Vec<BatchSendJob>) {
         for (slot, points) in jobs {
+            let span = points.span.span();
             match &self.store {
-                Some(store) => self.spawn(spooled::send(slot, points, Arc::clone(store))),
-                None => self.spawn(send::send(slot, points)),
+                Some(store) => {
+                    self.spawn(spooled::send(slot, points, Arc::clone(store)).instrument(span))
+                }
+                None => self.spawn(send::send(slot, points).instrument(span)),
             }
         }
     }

@@ -63,7 +63,13 @@ async fn calls(client: &Client, time: Duration, size: usize) -> Vec<bool> {
     let spooled = client.spooled_writer("db", spool.writer(writer.clone()));
     done.push(spooled.is_ok());
     for writer in spooled.into_iter().chain([client.writer("db", writer)]) {
-        done.push(writer.write(&sample(2, 0)).await.is_ok() && writer.waiting_bytes() < 1 << 20);
+        // The longest linger time ends only with a flush.
+        let written = async {
+            let pending = writer.push(&sample(2, 0)).await?;
+            writer.flush().await;
+            pending.await
+        };
+        done.push(written.await.is_ok() && writer.waiting_bytes() < 1 << 20);
         writer.close().await;
     }
     done.push(client.settle(time).await);

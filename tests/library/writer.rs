@@ -25,7 +25,7 @@ use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
     history::Ledger,
     limit::{real, simulated},
-    load::{EPOCH, sample, write},
+    load::{EPOCH, large, sample, write},
     observe::{TIME_LIMIT, create_database, exports, wait_drained, wait_healthy, wait_until},
 };
 use tokio::{
@@ -258,11 +258,100 @@ fn a_client_is_closed_without_waiting_for_a_writer_s_timers() {
         for n in 0..10 {
             all.push(writer.push(&sample(1, n)).await.unwrap());
         }
+        let begun = Instant::now();
+        client.close().await;
         for pending in all {
             pending.await.unwrap();
         }
+        assert!(begun.elapsed() < Duration::from_secs(60), "{:?}", begun.elapsed());
+        cluster.finish().await;
+    });
+}
+
+/// A point of one series, so that all go to one shard.
+fn reading(n: i64) -> Point {
+    Point::builder("m").field("v", n).at(EPOCH + n).unwrap()
+}
+
+/// One node, and a client that has written a [`reading`].
+async fn with_first_reading(seed: u64) -> (Cluster, Client) {
+    let mut cluster = Cluster::simulated(1, seed).await;
+    let client = cluster.client().await;
+    create_database(&client, "db", 1).await;
+    write(&client, "db", &[reading(0)], &WriteOptions::default(), &Ledger::new()).await.unwrap();
+    (cluster, client)
+}
+
+#[test]
+fn only_a_linger_that_the_program_has_set_holds_the_batch_of_an_idle_writer_back() {
+    simulated(async {
+        let (cluster, client) = with_first_reading(621).await;
+        let usual = client.writer_config();
+        for (config, batches) in
+            [(usual.clone(), 100), (usual.linger(Duration::from_millis(1_950)), 5)]
+        {
+            let writer = client.writer("db", config);
+            for n in 0..100 {
+                drop(writer.push(&reading(n)).await.unwrap());
+                sleep(Duration::from_millis(100)).await;
+            }
+            writer.finish().await.unwrap();
+            assert_eq!((writer.stats().written, writer.stats().batches), (100, batches));
+        }
+
+        // Not even a timer's shortest wait passes before the default writer sends.
+        let writer = client.writer("db", client.writer_config());
+        writer.write(&reading(0)).await.unwrap();
+        drop(writer.push(&reading(1)).await.unwrap());
+        tokio::task::yield_now().await;
+        assert_eq!(writer.stats().batches, 2);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn the_time_limits_of_a_point_begin_after_its_linger() {
+    simulated(async {
+        let (cluster, client) = with_first_reading(622).await;
+        let linger = Duration::from_secs(300);
+        let writer = client.writer("db", client.writer_config().linger(linger));
         let begun = Instant::now();
-        client.close().await;
+        writer.write(&reading(1)).await.unwrap();
+        assert!(begun.elapsed() >= linger, "{:?}", begun.elapsed());
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_full_batch_a_full_budget_a_flush_and_a_close_do_not_wait_for_the_linger() {
+    simulated(async {
+        let (cluster, client) = with_first_reading(623).await;
+        let config = client.writer_config().linger(Duration::from_secs(3_600));
+        let begun = Instant::now();
+
+        let writer = client.writer("db", config.clone().max_rows(2));
+        let first = writer.push(&reading(1)).await.unwrap();
+        writer.write(&reading(2)).await.unwrap();
+        first.await.unwrap();
+
+        let flushed = writer.push(&reading(3)).await.unwrap();
+        writer.flush().await;
+        flushed.await.unwrap();
+
+        let closed = writer.push(&reading(4)).await.unwrap();
+        writer.close().await;
+        closed.await.unwrap();
+        assert_eq!(writer.stats().batches, 3);
+
+        // The budget holds about ten points, or one large point.
+        let writer = client.writer("db", config.budget_bytes(3_000));
+        for n in 0..101 {
+            drop(writer.push(&reading(n)).await.unwrap());
+        }
+        writer.flush().await;
+        drop(writer.push(&reading(101)).await.unwrap());
+        writer.write(&large(0, 5_000)).await.unwrap();
+        writer.finish().await.unwrap();
         assert!(begun.elapsed() < Duration::from_secs(60), "{:?}", begun.elapsed());
         cluster.finish().await;
     });

@@ -108,7 +108,7 @@ impl WriterRegistry {
         for writer in &writers {
             writer.shared.state.locked().closed_with_client = true;
             writer.refuse_pushes();
-            writer.send_all();
+            writer.shared.send_all();
         }
         ClosingWriters(writers)
     }

@@ -34,8 +34,13 @@ pub struct WriterConfig {
     /// [`WriteOptions::default`] has 0. To keep the 2 minutes, change single options with setters
     /// such as [`Self::consistency`].
     pub options: WriteOptions,
-    /// How long a point may wait for more points while its shard has batches in flight. Default 1
-    /// ms. An idle shard sends at once. A longer time makes larger batches, but delays the results.
+    /// How long a batch is held back to collect more points, as `linger.ms` in Kafka's producers. A
+    /// longer time makes larger batches and fewer syncs, but delays the results. The time limits of
+    /// `options` start after it. A batch leaves earlier if it is full, if the writer is flushed or
+    /// closed, or if more than half of `budget_bytes` is in use.
+    ///
+    /// With the default of 0, an idle shard sends at once, and a shard with batches in flight
+    /// collects points for at most 1 ms.
     pub linger: Duration,
     /// A batch with this many rows is sent without waiting for more. Default 5,000. Larger batches
     /// cost less per row, but delay the results.
@@ -73,7 +78,7 @@ impl Default for WriterConfig {
     fn default() -> Self {
         Self {
             options: WriteOptions { retry_for: RETRY_FOR, ..WriteOptions::default() },
-            linger: Duration::from_millis(1),
+            linger: Duration::ZERO,
             max_rows: 5_000,
             in_flight: 4,
             budget_bytes: 64 << 20,
@@ -101,7 +106,7 @@ impl WriterConfig {
 
     /// Caps the settings at values that cannot overflow in the writer's arithmetic.
     pub(super) fn bounded(mut self) -> Self {
-        bound([&mut self.options.timeout, &mut self.backoff]);
+        bound([&mut self.options.timeout, &mut self.backoff, &mut self.linger]);
         self.budget_bytes = self.budget_bytes.min(Semaphore::MAX_PERMITS);
         self.in_flight = self.in_flight.min(usize::MAX / 2);
         self

@@ -1,6 +1,6 @@
 //! Implements the two delays before a `Writer` sends a batch. A new writer first waits until the
 //! nodes have reported their highest versions, which is called *opening*. Later, a batch may
-//! *linger* briefly to collect more points.
+//! *linger* to collect more points.
 //!
 //! Invariant: every batch is eventually sent, unless the runtime stops. In that case the writer
 //! gives up all points.
@@ -12,6 +12,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{SharedWriterState, key::BatchingKey, state::WriterReadiness};
+
+/// The least time for which a batch collects points while its shard has batches in flight.
+const MIN_LINGER: Duration = Duration::from_millis(1);
 
 /// A guard for a task that holds batches back. If it is dropped before the delay is over, the
 /// runtime has stopped. No batch could ever be sent then, so the writer gives up all points.
@@ -88,7 +91,7 @@ pub(super) async fn linger(
         biased;
         () = end.cancelled() => return delay.end(),
         () = shared.core.cancel.cancelled() => {}
-        () = sleep(shared.config.linger) => {}
+        () = sleep(shared.config.linger.max(MIN_LINGER)) => {}
     }
     let jobs = {
         let mut state = shared.state.locked();

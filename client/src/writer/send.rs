@@ -14,7 +14,9 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{PushError, Pushed, SharedWriterState, key::BatchingKey, stats::WriterCounters};
+use super::{
+    PushError, Pushed, SharedWriterState, key::BatchingKey, span::BatchSpan, stats::WriterCounters,
+};
 use crate::{
     config::WriteOptions,
     core::versions::WriteOrderTicket,
@@ -34,8 +36,9 @@ pub(super) struct BatchedPoints {
     /// The batch's position in the order of the client's writes, which decides the version of its
     /// points.
     pub(super) ticket: WriteOrderTicket,
-    /// When the first point was pushed.
+    /// When the first point was pushed. Sending adds the time for which the batch has lingered.
     pub(super) begun: Instant,
+    pub(super) span: BatchSpan,
 }
 
 /// A point that waits for its outcome.
@@ -50,8 +53,8 @@ pub(super) struct PendingPush {
 }
 
 impl BatchedPoints {
-    pub(super) const fn new(batch: Batch, ticket: WriteOrderTicket, begun: Instant) -> Self {
-        Self { batch, pushes: Vec::new(), ticket, begun }
+    pub(super) fn new(batch: Batch, ticket: WriteOrderTicket, begun: Instant) -> Self {
+        Self { batch, pushes: Vec::new(), ticket, begun, span: BatchSpan::new() }
     }
 }
 
@@ -100,7 +103,7 @@ pub(super) async fn send(mut slot: InFlightSlot, points: BatchedPoints) {
 }
 
 async fn write(slot: &mut InFlightSlot, points: BatchedPoints) {
-    let BatchedPoints { batch, mut pushes, ticket, begun } = points;
+    let BatchedPoints { batch, mut pushes, ticket, begun, .. } = points;
     let version = ticket.send();
     let ticket = Arc::new(ticket);
     let shared = Arc::clone(&slot.shared);

@@ -4,7 +4,7 @@
 //! Invariants: batches are sent in the order of their first points. The number of batches in flight
 //! is bounded. The exception is a batch that was closed early because the client made a write
 //! outside the writer, such as `Client::write`. A shard queue with points and no batch in flight
-//! always sends, so no point waits for an event that may never come. [`super::Writer`] drives the
+//! sends at once, or at the latest when the batch's linger time ends. [`super::Writer`] drives the
 //! shard queues.
 
 use std::collections::VecDeque;
@@ -105,16 +105,16 @@ impl<B> ShardQueue<B> {
     }
 
     /// Returns the next batch that may be sent now. After each event, the caller repeats this until
-    /// it returns `None`.
-    pub(super) fn send(&mut self, max_in_flight: usize) -> Option<(u64, B)> {
+    /// it returns `None`. With `lingers`, even an idle queue waits for the end of the linger time.
+    pub(super) fn send(&mut self, max_in_flight: usize, lingers: bool) -> Option<(u64, B)> {
         if self.in_flight >= max_in_flight.max(1) + self.extra_in_flight {
             return None;
         }
-        let idle = self.in_flight == 0;
+        let is_eager = self.in_flight == 0 && !lingers;
         let next = self
             .full
             .pop_front()
-            .or_else(|| self.filling.take_if(|filling| filling.linger_elapsed || idle))?;
+            .or_else(|| self.filling.take_if(|filling| filling.linger_elapsed || is_eager))?;
         self.in_flight += 1;
         Some((next.number, next.batch))
     }
@@ -152,19 +152,19 @@ mod tests {
     fn an_idle_shard_queue_sends_at_once_and_a_busy_one_gathers() {
         let mut shard_queue = ShardQueue::default();
         assert_eq!(push(&mut shard_queue, 1, 10), Some(1));
-        assert_eq!(shard_queue.send(2), Some((1, vec![1])));
+        assert_eq!(shard_queue.send(2, false), Some((1, vec![1])));
         assert_eq!(push(&mut shard_queue, 2, 10), Some(2));
         assert_eq!(push(&mut shard_queue, 3, 10), None);
-        assert_eq!(shard_queue.send(2), None, "it may still wait for others");
+        assert_eq!(shard_queue.send(2, false), None, "it may still wait for others");
         shard_queue.due(Some(1));
-        assert_eq!(shard_queue.send(2), None, "another one was meant");
+        assert_eq!(shard_queue.send(2, false), None, "another one was meant");
         shard_queue.due(Some(2));
-        assert_eq!(shard_queue.send(2), Some((2, vec![2, 3])));
+        assert_eq!(shard_queue.send(2, false), Some((2, vec![2, 3])));
         push(&mut shard_queue, 4, 10);
         shard_queue.due(None);
-        assert_eq!(shard_queue.send(2), None, "two are under way");
+        assert_eq!(shard_queue.send(2, false), None, "two are under way");
         shard_queue.sent();
-        assert_eq!(shard_queue.send(2), Some((3, vec![4])));
+        assert_eq!(shard_queue.send(2, false), Some((3, vec![4])));
         shard_queue.sent();
         shard_queue.sent();
         assert!(shard_queue.is_empty());
@@ -178,24 +178,24 @@ mod tests {
         }
         shard_queue.freeze();
         push(&mut shard_queue, 3, 2);
-        assert_eq!(shard_queue.send(3), Some((1, vec![0, 1])));
-        assert_eq!(shard_queue.send(3), Some((2, vec![2])));
-        assert_eq!(shard_queue.send(3), None, "it may still wait for others");
+        assert_eq!(shard_queue.send(3, false), Some((1, vec![0, 1])));
+        assert_eq!(shard_queue.send(3, false), Some((2, vec![2])));
+        assert_eq!(shard_queue.send(3, false), None, "it may still wait for others");
     }
 
     #[test]
     fn a_batch_that_is_cut_short_takes_no_slot_from_the_others() {
         let mut shard_queue = ShardQueue::default();
         push(&mut shard_queue, 1, 10);
-        assert_eq!(shard_queue.send(1), Some((1, vec![1])));
+        assert_eq!(shard_queue.send(1, false), Some((1, vec![1])));
         push(&mut shard_queue, 2, 10);
         shard_queue.cut();
         push(&mut shard_queue, 3, 1);
-        assert_eq!(shard_queue.send(1), Some((2, vec![2])));
+        assert_eq!(shard_queue.send(1, false), Some((2, vec![2])));
         shard_queue.sent();
-        assert_eq!(shard_queue.send(1), None, "the limit holds again");
+        assert_eq!(shard_queue.send(1, false), None, "the limit holds again");
         shard_queue.sent();
-        assert_eq!(shard_queue.send(1), Some((3, vec![3])));
+        assert_eq!(shard_queue.send(1, false), Some((3, vec![3])));
     }
 
     #[test]
@@ -204,12 +204,12 @@ mod tests {
         for row in 0..5 {
             push(&mut shard_queue, row, 2);
         }
-        assert_eq!(shard_queue.send(1), Some((1, vec![0, 1])));
-        assert_eq!(shard_queue.send(1), None);
+        assert_eq!(shard_queue.send(1, false), Some((1, vec![0, 1])));
+        assert_eq!(shard_queue.send(1, false), None);
         shard_queue.sent();
-        assert_eq!(shard_queue.send(1), Some((2, vec![2, 3])));
+        assert_eq!(shard_queue.send(1, false), Some((2, vec![2, 3])));
         shard_queue.sent();
-        assert_eq!(shard_queue.send(1), Some((3, vec![4])), "no timer is needed");
+        assert_eq!(shard_queue.send(1, false), Some((3, vec![4])), "no timer is needed");
         assert!(!shard_queue.is_empty());
     }
 }

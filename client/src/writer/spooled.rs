@@ -56,7 +56,7 @@ impl ClusterStall {
 
 /// Writes these points, and spools those that do not reach their level in time.
 pub(super) async fn send(mut slot: InFlightSlot, points: BatchedPoints, store: Arc<SpoolStore>) {
-    let BatchedPoints { batch, mut pushes, ticket, begun } = points;
+    let BatchedPoints { batch, mut pushes, ticket, begun, .. } = points;
     let version = ticket.send();
     let ticket = Arc::new(ticket);
     let shared = Arc::clone(&slot.shared);

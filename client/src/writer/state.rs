@@ -23,6 +23,7 @@ use quorate_protocol::{
     map::{ClusterMap, Policy},
     point::Point,
 };
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -171,11 +172,17 @@ impl ShardQueues {
             return Vec::new();
         }
         let Some(shard_queue) = self.shard_queues.get_mut(&key) else { return Vec::new() };
-        let next = || shard_queue.send(shared.config.in_flight);
-        let slot = |number, waiting| InFlightSlot::new(Arc::clone(shared), key, number, waiting);
-        std::iter::from_fn(next)
-            .map(|(number, points)| (slot(number, points.pushes.len()), points))
-            .collect()
+        let linger = shared.config.linger;
+        let mut jobs = Vec::new();
+        while let Some((number, mut points)) =
+            shard_queue.send(shared.config.in_flight, !linger.is_zero())
+        {
+            // The time for which the batch was held back does not count against its time limits.
+            points.begun = Instant::now().min(points.begun + linger);
+            let slot = InFlightSlot::new(Arc::clone(shared), key, number, points.pushes.len());
+            jobs.push((slot, points));
+        }
+        jobs
     }
 
     /// Ends the linger time of all batches, and takes those that may be sent now.
@@ -247,7 +254,6 @@ mod tests {
         schema::FieldType,
     };
     use quorate_transport::env::Clock;
-    use tokio::time::Instant;
 
     use super::*;
     use crate::core::versions::VersionAssigner;
@@ -338,7 +344,7 @@ mod tests {
         let (key, first) = add(&mut state, &known, &point("a", 5), &clock);
         let between = clock.begin().version().0;
         let (_, second) = add(&mut state, &known, &point("a", 5), &clock);
-        let (_, sent) = state.shard_queues.get_mut(&key).unwrap().send(1).unwrap();
+        let (_, sent) = state.shard_queues.get_mut(&key).unwrap().send(1, false).unwrap();
         assert_eq!(sent.ticket.version().0, first);
         assert!(first < between && between < second, "{first} {between} {second}");
     }

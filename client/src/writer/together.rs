@@ -27,6 +27,7 @@ impl Writer {
         let cost =
             points.iter().fold(0, |sum: u32, point| sum.saturating_add(shared.budget_cost(point)));
         let cost = cost.min(u32::try_from(all).unwrap_or(u32::MAX));
+        shared.make_room(cost);
         let wanted = Arc::clone(&shared.budget).acquire_many_owned(cost);
         let shares = timeout_at(begun + shared.config.options.timeout, wanted).await;
         let mut shares = shares.map_err(|_| full())?.map_err(|_| shared.closed())?;
