@@ -125,6 +125,7 @@ pub(crate) struct ClientCore {
 impl ClientCore {
     /// Creates the state of a client, and starts to dial its seeds.
     pub(crate) fn new(dialer: Dialer, seeds: Vec<String>, config: ClientConfig) -> Arc<Self> {
+        crate::metric_help::describe(crate::metric_help::METRICS);
         Arc::new_cyclic(|core| Self::assemble(core.clone(), dialer, seeds, config))
     }
 

@@ -72,7 +72,7 @@
 //   write
 //   admin
 //   core, lookup
-//   error, config, receipt, history, spans
+//   error, config, receipt, history, metric_help, spans
 
 pub mod admin;
 #[cfg(feature = "blocking")]
@@ -89,6 +89,8 @@ mod history;
 pub mod http;
 mod lines;
 mod lookup;
+#[doc(hidden)]
+pub mod metric_help;
 pub mod read;
 mod receipt;
 #[cfg(feature = "recorder")]

@@ -301,7 +301,7 @@ fn the_backup_of_the_third_night_restores_the_data_of_the_third_night() {
 #[test]
 fn the_dashboard_and_the_alert_rules_name_only_metrics_that_exist() {
     const OWN: &str = concat!(
-        include_str!("../../node/cli/src/http/help/client.rs"),
+        include_str!("../../client/src/metric_help.rs"),
         include_str!("../../node/cli/src/http/help/gateway.rs"),
         include_str!("../../node/cli/src/http/help/node.rs"),
         include_str!("../../node/cli/src/http/help/shard.rs"),

@@ -24,9 +24,13 @@ fn successful_calls_log_nothing_at_info_and_warnings_arrive() {
         let output = command.kill_on_drop(true).output().await.unwrap();
         assert!(output.status.success(), "{output:?}");
 
-        // A busy machine may cost a connection, which is worth a line.
+        // A busy machine may cost a connection, whose loss and return are worth a line each.
         let log = String::from_utf8(output.stdout).unwrap();
-        let is_noise = |line: &str| line.starts_with("INFO") && !line.contains("connection lost");
+        let is_noise = |line: &str| {
+            line.starts_with("INFO")
+                && !line.contains("connection lost")
+                && !line.contains("connection restored")
+        };
         assert!(!log.lines().any(is_noise), "{log}");
         assert!(log.contains("WARN the cluster refuses points of a spool"), "{log}");
         cluster.finish().await;

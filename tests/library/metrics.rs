@@ -10,7 +10,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{Writer, large, sample, write},
-    observe::{TIME_LIMIT, create_database},
+    observe::{TIME_LIMIT, create_database, wait_until},
     shard::no_room,
 };
 
@@ -100,6 +100,30 @@ fn whatever_waits_fails_or_is_tried_again_is_counted() {
         assert_eq!(count("queries_total", "kind=\"rows\""), 1.0);
         assert!(count("query_pages_total", "") >= 2.0);
         assert_eq!(count("query_owners_given_up_total", "code=\"Unavailable\""), 1.0);
+        assert_eq!(count("failed_reads_total", "kind=\"rows\",code=\"Unavailable\""), 1.0);
+
+        // A read has a duration however it ends, but only a failure counts as one.
+        let mut rows = client.query(Query::all("db")).await.unwrap();
+        while rows.next().await.is_some() {}
+        assert_eq!(count("read_seconds_count", "kind=\"rows\""), 2.0);
+        assert!(count("read_seconds_sum", "") > 0.0);
+        drop(client.query(Query::all("db")).await.unwrap());
+        wait_until("the dropped read", async || count("read_seconds_count", "") == 3.0).await;
+        assert_eq!(count("failed_reads_total", ""), 1.0);
+
+        assert!(client.query(Query::all("missing")).await.is_err());
+        assert_eq!(count("failed_reads_total", "code=\"DatabaseNotFound\""), 1.0);
+        let mut names =
+            client.series(Query { level: Level::All, ..Query::all("db") }).await.unwrap();
+        while names.next().await.is_some_and(|next| next.is_ok()) {}
+        assert_eq!(count("failed_reads_total", "kind=\"names\""), 1.0);
+
+        // The application has described no metric itself.
+        let page = metrics.render();
+        for name in page.lines().filter_map(|line| line.strip_prefix("# TYPE quorate_client_")) {
+            let (name, _) = name.split_once(' ').unwrap();
+            assert!(page.contains(&format!("# HELP quorate_client_{name} ")), "{name}");
+        }
         cluster.finish().await;
     });
 }

@@ -227,6 +227,8 @@ struct Spans(Arc<Mutex<BTreeMap<u64, Span>>>);
 struct Span {
     name: &'static str,
     parent: Option<u64>,
+    /// The names of the spans that this one follows from.
+    links: Vec<&'static str>,
     fields: BTreeMap<&'static str, String>,
 }
 
@@ -243,9 +245,14 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Spans {
             return;
         }
         let parent = context.span(id).and_then(|span| Some(span.parent()?.id().into_u64()));
-        let mut span = Span { name: metadata.name(), parent, fields: BTreeMap::new() };
+        let mut span = Span { name: metadata.name(), parent, ..Span::default() };
         attributes.record(&mut span);
         self.0.lock().unwrap().insert(id.into_u64(), span);
+    }
+
+    fn on_follows_from(&self, id: &Id, follows: &Id, context: Context<'_, S>) {
+        let name = context.span(follows).unwrap().name();
+        self.0.lock().unwrap().get_mut(&id.into_u64()).unwrap().links.push(name);
     }
 
     fn on_record(&self, id: &Id, values: &Record<'_>, _: Context<'_, S>) {
@@ -307,6 +314,69 @@ fn a_write_is_a_span_with_its_parts_and_copies_below_it() {
         let all = spans.0.lock().unwrap().clone();
         let mut failed = all.values().filter(|span| span.name == "write");
         assert!(failed.any(|span| span.fields["outcome"] == "definite"), "{all:#?}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_batch_is_a_span_that_links_to_its_callers_and_has_its_write_below_it() {
+    let spans = Spans::default();
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    let subscriber = tracing_subscriber::registry().with(spans.clone());
+    let _guard = tracing::subscriber::set_default(subscriber);
+
+    simulated(async {
+        let (cluster, client) = one_down(Plan::of(3), 806).await;
+        let config = client.writer_config().linger(Duration::from_secs(60));
+        let writer = client.writer("db", config);
+        let push = || drop(writer.try_push(&sample(1, 0)).unwrap());
+        tracing::info_span!("checkout").in_scope(|| (push(), push()));
+        push();
+        tracing::info_span!("refund").in_scope(push);
+        writer.finish().await.unwrap();
+
+        let all = spans.0.lock().unwrap().clone();
+        let batches: Vec<_> = all.iter().filter(|(_, span)| span.name == "batch").collect();
+        let [(id, batch)] = batches[..] else { panic!("{all:#?}") };
+        assert_eq!((batch.parent, &batch.links[..]), (None, &["checkout", "refund"][..]));
+        assert!(all.values().any(|span| span.name == "write" && span.parent == Some(*id)));
+        cluster.finish().await;
+    });
+}
+
+/// The messages of the events about connections.
+#[derive(Clone, Default)]
+struct ConnectionLog(Arc<Mutex<Vec<String>>>);
+
+impl<S: Subscriber> Layer<S> for ConnectionLog {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        let mut line = Span::default();
+        event.record(&mut line);
+        let is_info = *event.metadata().level() == tracing::Level::INFO;
+        let message = line.fields.remove("message");
+        let message = message.filter(|message| is_info && message.starts_with("connection "));
+        self.0.lock().unwrap().extend(message);
+    }
+}
+
+#[test]
+fn a_connection_that_returns_is_logged_and_a_first_one_is_not() {
+    let log = ConnectionLog::default();
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(log.clone()));
+    let count = |start| log.0.lock().unwrap().iter().filter(|line| line.starts_with(start)).count();
+
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 807).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        cluster.stop(ONE).await;
+        wait_until("the loss", async || count("connection lost") > 0).await;
+        assert_eq!(count("connection restored"), 0);
+
+        cluster.restart(ONE).await;
+        cluster.wait_up(&client, &[ONE]).await;
+        assert!((1..=count("connection lost")).contains(&count("connection restored after")));
         cluster.finish().await;
     });
 }

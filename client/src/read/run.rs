@@ -1,8 +1,8 @@
-//! Holds the deadline and the tracing span of one read.
+//! Holds the deadline and the tracing span of one read, and counts the read when it ends.
 //!
-//! Invariants: if a read has no deadline and its span is disabled, this module allocates nothing
-//! and reads no clock. Several reads can share a deadline. They then all fail with the same timeout
-//! message, which says what the query had been waiting for longest, such as a node's answer.
+//! Invariants: a read is counted once, whether it succeeds, fails or is dropped. Several reads can
+//! share a deadline. They then all fail with the same timeout message, which says what the query
+//! had been waiting for longest, such as a node's answer.
 
 use std::{
     collections::BTreeMap,
@@ -92,12 +92,12 @@ impl TimeLimit {
         } else {
             if_traced(|| read_span!(Level::INFO))
         };
-        ReadContext::new(span, self.deadline())
+        ReadContext::new(Some(kind), span, self.deadline())
     }
 
-    /// Begins work that has no span of its own.
+    /// Begins work that has no span and no metrics of its own.
     pub(super) fn begin_quietly(&self) -> ReadContext {
-        ReadContext::new(Span::none(), self.deadline())
+        ReadContext::new(None, Span::none(), self.deadline())
     }
 }
 
@@ -208,6 +208,8 @@ pub(super) struct ReadContext(Option<Arc<ReadContextState>>);
 
 #[derive(Debug)]
 struct ReadContextState {
+    /// The label of the read's metrics, if it has any.
+    kind: Option<&'static str>,
     span: Span,
     deadline: Option<Deadline>,
     began: Instant,
@@ -215,28 +217,34 @@ struct ReadContextState {
 }
 
 impl ReadContextState {
-    fn end(&self, outcome: &'static str) {
-        if !self.has_ended.swap(true, Relaxed) {
-            let took = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
-            self.span.record("outcome", outcome).record("duration_us", took);
+    fn end(&self, outcome: &'static str, failure: Option<Code>) {
+        if self.has_ended.swap(true, Relaxed) {
+            return;
+        }
+        let took = self.began.elapsed();
+        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        self.span.record("outcome", outcome).record("duration_us", micros);
+
+        let Some(kind) = self.kind else { return };
+        metrics::histogram!("quorate_client_read_seconds", "kind" => kind).record(took);
+        if let Some(code) = failure {
+            let labels = [("kind", kind), ("code", code.name())];
+            metrics::counter!("quorate_client_failed_reads_total", &labels).increment(1);
         }
     }
 }
 
 impl Drop for ReadContextState {
     fn drop(&mut self) {
-        self.end("dropped");
+        self.end("dropped", None);
     }
 }
 
 impl ReadContext {
-    fn new(span: Span, deadline: Option<Deadline>) -> Self {
-        if span.is_disabled() && deadline.is_none() {
-            return Self(None);
-        }
+    fn new(kind: Option<&'static str>, span: Span, deadline: Option<Deadline>) -> Self {
         let began = Instant::now();
         let has_ended = AtomicBool::new(false);
-        Self(Some(Arc::new(ReadContextState { span, deadline, began, has_ended })))
+        Self(Some(Arc::new(ReadContextState { kind, span, deadline, began, has_ended })))
     }
 
     fn deadline(&self) -> Option<&Deadline> {
@@ -285,7 +293,8 @@ impl ReadContext {
     /// Records how the read has ended.
     pub(super) fn end(&self, error: Option<&Error>) {
         if let Some(running) = &self.0 {
-            running.end(error.map_or("ok", |error| error.code().name()));
+            let code = error.map(Error::code);
+            running.end(code.map_or("ok", Code::name), code);
         }
     }
 }

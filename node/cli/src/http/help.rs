@@ -3,25 +3,11 @@
 //! Invariant: the tables have exactly the metrics that this project counts. A test compares them
 //! with the sources.
 
-use metrics::{describe_counter, describe_gauge, describe_histogram};
+use quorate_client::metric_help::{self as client, ExportedMetricKind, MetricDescription};
 
-mod client;
 mod gateway;
 mod node;
 mod shard;
-
-/// The type of a metric.
-#[derive(Clone, Copy, Debug)]
-enum ExportedMetricKind {
-    Counter,
-    Gauge,
-    Histogram,
-}
-
-use ExportedMetricKind::{Counter, Gauge, Histogram};
-
-/// The name, type and meaning of a metric.
-type MetricDescription = (&'static str, ExportedMetricKind, &'static str);
 
 const TABLES: [&[MetricDescription]; 4] =
     [client::METRICS, gateway::METRICS, node::METRICS, shard::METRICS];
@@ -33,13 +19,7 @@ pub(super) fn meaning(name: &str) -> &'static str {
 
 /// Describes all metrics to the current recorder.
 pub(crate) fn describe() {
-    for &(name, kind, help) in TABLES.into_iter().flatten() {
-        match kind {
-            Counter => describe_counter!(name, help),
-            Gauge => describe_gauge!(name, help),
-            Histogram => describe_histogram!(name, help),
-        }
-    }
+    TABLES.into_iter().for_each(client::describe);
 }
 
 #[cfg(test)]
@@ -48,7 +28,7 @@ mod tests {
 
     use metrics_exporter_prometheus::PrometheusBuilder;
 
-    use super::*;
+    use super::{ExportedMetricKind::*, *};
 
     /// Every name of a metric in the sources below a directory, tests and the tables aside.
     fn names(directory: &Path, into: &mut BTreeSet<String>) {
@@ -61,7 +41,8 @@ mod tests {
                 }
                 continue;
             }
-            if !name.ends_with(".rs") || name == "tests.rs" || path.ends_with("http/help.rs") {
+            let is_table = name == "metric_help.rs" || path.ends_with("http/help.rs");
+            if !name.ends_with(".rs") || name == "tests.rs" || is_table {
                 continue;
             }
             let text = fs::read_to_string(&path).unwrap();

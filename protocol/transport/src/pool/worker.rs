@@ -52,6 +52,8 @@ pub(super) struct ReconnectTask {
     short_lived: u32,
     /// When the peer went down, during the dial that follows a rest.
     down_since: Option<Instant>,
+    /// When the last connection was lost, until there is a new one.
+    lost_at: Option<Instant>,
     gauge: StateGauge,
 }
 
@@ -77,6 +79,7 @@ impl ReconnectTask {
             dialer: Arc::clone(&dialer),
             short_lived: 0,
             down_since: None,
+            lost_at: None,
             gauge,
         };
         dialer.tasks().spawn(worker.run(first));
@@ -110,8 +113,14 @@ impl ReconnectTask {
                 None => self.connect().await,
             };
             self.peer.has_answered.store(true, Ordering::Relaxed);
+            if let Some(lost_at) = self.lost_at.take() {
+                let after = lost_at.elapsed();
+                tracing::info!(node = %self.peer.label(), addr = %self.peer.addr(), "connection restored after {after:.1?}");
+            }
+
             let since = Instant::now();
             let lost = self.hold(connection).await;
+            self.lost_at = Some(Instant::now());
             let config = self.dialer.config();
             // A peer that accepts and drops us at once must not be dialled in a tight loop.
             if since.elapsed() >= config.mute_after {

@@ -274,11 +274,6 @@ pub(super) const METRICS: &[MetricDescription] = &[
         "When this node's certificate expires, in seconds since 1970.",
     ),
     (
-        "quorate_tls_reloads_total",
-        Counter,
-        "Reloads of the certificate directory, by whether the new files were accepted.",
-    ),
-    (
         "quorate_tls_sessions_revoked_total",
         Counter,
         "Connections closed because the peer's certificate was revoked or its CA is no longer trusted.",

@@ -1,13 +1,36 @@
-//! The metrics of the client library.
+//! The meaning of each metric of the client library, which a recorder shows as its description.
 //!
-//! Invariant: the table is sorted by name.
+//! Invariant: the table is sorted by name, and has every metric that a client counts. A test of the
+//! command compares it with the sources.
 
-use super::{
-    ExportedMetricKind::{Counter, Gauge, Histogram},
-    MetricDescription,
-};
+use metrics::{describe_counter, describe_gauge, describe_histogram};
 
-pub(super) const METRICS: &[MetricDescription] = &[
+use self::ExportedMetricKind::{Counter, Gauge, Histogram};
+
+/// The type of a metric.
+#[derive(Clone, Copy, Debug)]
+pub enum ExportedMetricKind {
+    Counter,
+    Gauge,
+    Histogram,
+}
+
+/// The name, type and meaning of a metric.
+pub type MetricDescription = (&'static str, ExportedMetricKind, &'static str);
+
+/// Describes these metrics to the current recorder.
+pub fn describe(table: &[MetricDescription]) {
+    for &(name, kind, help) in table {
+        match kind {
+            Counter => describe_counter!(name, help),
+            Gauge => describe_gauge!(name, help),
+            Histogram => describe_histogram!(name, help),
+        }
+    }
+}
+
+/// The metrics of a client.
+pub const METRICS: &[MetricDescription] = &[
     (
         "quorate_client_breakers_opened_total",
         Counter,
@@ -63,6 +86,7 @@ pub(super) const METRICS: &[MetricDescription] = &[
         Counter,
         "Requests that waited for flow-control credit on their connection.",
     ),
+    ("quorate_client_failed_reads_total", Counter, "Reads that failed, by kind and error code."),
     (
         "quorate_client_failed_rows_total",
         Counter,
@@ -131,6 +155,11 @@ pub(super) const METRICS: &[MetricDescription] = &[
         "Replicas that failed during a query and were replaced by others, by error code.",
     ),
     ("quorate_client_query_pages_total", Counter, "Pages that queries requested from replicas."),
+    (
+        "quorate_client_read_seconds",
+        Histogram,
+        "Time from the call of a read until its stream ended, failed or was dropped, by kind.",
+    ),
     (
         "quorate_client_reads_total",
         Counter,
@@ -219,5 +248,10 @@ pub(super) const METRICS: &[MetricDescription] = &[
         "quorate_recorder_refused_total",
         Counter,
         "Metric updates that a recorder ignored because it had reached max_series.",
+    ),
+    (
+        "quorate_tls_reloads_total",
+        Counter,
+        "Reloads of the certificate directory, by whether the new files were accepted.",
     ),
 ];
