@@ -108,6 +108,7 @@ use quorate_protocol::{
     Boxed, boxed,
     code::Code,
     id::{DatabaseId, PolicyId},
+    select::{Condition, Matcher},
 };
 use tokio::{
     sync::Notify,
@@ -146,6 +147,10 @@ pub struct SubscribeOptions {
     /// measurements. The filter runs in the client, so nodes still send whole batches, and a gap
     /// may concern other measurements.
     pub measurements: Vec<Bytes>,
+    /// Only the series whose tags meet this condition are delivered. The nodes leave the others
+    /// out, which saves traffic. A gap may concern other series. The condition cannot test fields,
+    /// and its names, values and patterns may take 16 KiB.
+    pub condition: Option<Condition>,
     /// Bytes of batches that are buffered for the consumer. Default 16 MiB. A larger buffer
     /// tolerates longer pauses of the consumer. Batches that do not fit are dropped and reported as
     /// a gap. An empty buffer accepts one batch of any size.
@@ -185,6 +190,7 @@ impl Default for SubscribeOptions {
     fn default() -> Self {
         Self {
             measurements: Vec::new(),
+            condition: None,
             buffer_bytes: 16 << 20,
             remembered: 65_536,
             pending: 4_096,
@@ -200,6 +206,19 @@ impl SubscribeOptions {
     #[must_use]
     pub fn measurement(mut self, name: impl AsRef<[u8]>) -> Self {
         self.measurements.push(Bytes::copy_from_slice(name.as_ref()));
+        self
+    }
+
+    /// Adds a condition on tags. If you call it again, all conditions must hold.
+    ///
+    /// ```
+    /// use quorate_client::{read::Condition, subscribe::SubscribeOptions};
+    ///
+    /// let options = SubscribeOptions::default().condition(Condition::tag("customer", "acme"));
+    /// ```
+    #[must_use]
+    pub fn condition(mut self, condition: Condition) -> Self {
+        self.condition = Some(self.condition.unwrap_or_default().and(condition));
         self
     }
 }
@@ -353,6 +372,8 @@ struct SharedSubscriptionState {
     names: (String, String),
     options: SubscribeOptions,
     filter: MeasurementFilter,
+    /// The compiled form of `options.condition`.
+    matcher: Option<Matcher>,
     is_forwarding: bool,
     shards: Mutex<SubscribedShards>,
     events: Mutex<SubscriberEventQueue>,
@@ -398,6 +419,7 @@ async fn start(
 ) -> Result<Subscription, Error> {
     let core = &group.client.core;
     let options = group.options.clone();
+    let matcher = options.condition.as_ref().map(filter::compile).transpose()?;
     let deadline = Instant::now() + options.start_timeout;
     core.reached(deadline).await?;
     refresh(core, deadline).await;
@@ -428,6 +450,7 @@ async fn start(
         shards: Mutex::new(shards),
         events: Mutex::new(SubscriberEventQueue::new(limit)),
         filter: MeasurementFilter::of(&options.measurements),
+        matcher,
         options,
         replan_needed: Notify::new(),
         progress: Notify::new(),

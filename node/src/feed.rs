@@ -12,6 +12,7 @@
 //! feed did not deliver.
 
 mod answer;
+mod filter;
 mod ring;
 
 use std::{
@@ -31,8 +32,11 @@ use quorate_protocol::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-use self::ring::{BatchRing, FeedEntry, FeedStart};
-use crate::{config::FeedConfig, shard::ShardStore};
+use self::{
+    filter::FilterQueue,
+    ring::{BatchRing, FeedEntry, FeedStart},
+};
+use crate::{config::FeedConfig, executor::Executor, shard::ShardStore};
 
 pub(crate) use self::answer::{FeedFlowControl, FeedFollower, FollowerDisconnected};
 
@@ -53,6 +57,7 @@ type ByShard = HashMap<ShardId, Arc<ShardFeed>>;
 pub(crate) struct ChangeFeeds {
     config: FeedConfig,
     shards: ShardStore,
+    filters: FilterQueue,
     by_shard: RwLock<ByShard>,
     /// The shards that have a feed even without followers. This lock is held while feeds are added
     /// or removed.
@@ -144,10 +149,11 @@ impl Drop for FeedMembership {
 }
 
 impl ChangeFeeds {
-    pub(crate) fn new(config: FeedConfig, shards: ShardStore) -> Arc<Self> {
+    pub(crate) fn new(config: FeedConfig, shards: ShardStore, executor: Executor) -> Arc<Self> {
         Arc::new(Self {
             config,
             shards,
+            filters: FilterQueue::new(executor),
             by_shard: RwLock::default(),
             pinned_shards: Mutex::default(),
             expiry_checkpoint: Mutex::new((Instant::now(), Sequence(0))),
@@ -265,9 +271,14 @@ impl ChangeFeeds {
         Sequence(self.durable.load(Ordering::Acquire))
     }
 
-    /// Takes a slot for a follower of `shards` shards, or returns the reason why there is none.
-    pub(crate) fn enter(self: &Arc<Self>, shards: usize) -> Result<FollowerSlot, &'static str> {
-        let bytes = FOLLOWER_BYTES.0 + FOLLOWER_BYTES.1 * shards as u64;
+    /// Takes a slot for a follower of `shards` shards whose condition takes `condition_bytes`, or
+    /// returns the reason why there is none.
+    pub(crate) fn enter(
+        self: &Arc<Self>,
+        shards: usize,
+        condition_bytes: usize,
+    ) -> Result<FollowerSlot, &'static str> {
+        let bytes = FOLLOWER_BYTES.0 + FOLLOWER_BYTES.1 * shards as u64 + condition_bytes as u64;
         let count = self.followers.fetch_add(1, Ordering::Relaxed);
         let total = self.follower_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         metrics::gauge!(FOLLOWERS_METRIC).increment(1.0);

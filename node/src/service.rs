@@ -217,11 +217,11 @@ impl Service for NodeService {
                 if let Some(refused) = Box::pin(refusal_for(&services, &peer, &request)).await {
                     return reply.fail(refused).await;
                 }
-                let body = request.message::<Follow>();
+                let body = request.message_with_more();
                 // The frame is dropped early, because it would keep the whole receive buffer alive.
                 drop(request);
                 match body {
-                    Ok(body) => services.follow(&peer, body, reply).await,
+                    Ok((body, condition)) => services.follow(&peer, body, condition, reply).await,
                     Err(error) => reply.fail(malformed(&services, &error)).await,
                 }
             });

@@ -61,7 +61,7 @@ pub use self::{
     },
     evaluated_reads::{List, Names, Select, Selected},
     fence::{Fence, Fenced},
-    follow::{Bodies, Follow, FollowShard, Followed, MAX_FOLLOWED},
+    follow::{Bodies, Follow, FollowMatching, FollowShard, Followed, MAX_FOLLOWED},
     format::{CheckFormat, FormatChecked},
     gather::{Gather, Gathered, Question},
     grants::{GrantList, Grants},

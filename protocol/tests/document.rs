@@ -66,6 +66,7 @@ fn types() -> Types {
     types.add::<OrderedWritten>();
     types.add::<ReadDiskVitals>();
     types.add::<DiskVitals>();
+    types.add::<FollowMatching>();
     types.add::<Notice>();
     types.add::<MemoryUse>();
     types.add::<OpenGateway>();

@@ -1,6 +1,7 @@
 //! Subscriptions deliver every acknowledged batch once, whatever happens to the owner that they
 //! follow. They report each gap, and they never slow a writer down.
 
+mod conditions;
 mod feed;
 mod many;
 mod moves;

@@ -366,7 +366,7 @@ impl Client {
     /// or other limits.
     ///
     /// # Errors
-    /// As [`Self::subscribe`].
+    /// As [`Self::subscribe`]. [`Error::Query`] if the condition is invalid.
     ///
     /// # Cancel safety
     /// Cancel safe. Cancelling the call ends the subscription.

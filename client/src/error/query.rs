@@ -64,4 +64,19 @@ pub enum QueryError {
     /// The query of an aggregate or a list has an option that applies to rows only.
     #[error("{0} applies only to rows, and not to an aggregate or a list")]
     OnlyForRows(&'static str),
+    /// The condition of a subscription tests a field.
+    #[error("the condition of a subscription can only test tags, but it tests the field {field:?}")]
+    FieldInSubscription {
+        /// The field's name.
+        field: String,
+    },
+    /// The condition of a subscription does not fit into a request.
+    #[error(
+        "the condition takes {bytes} bytes, and that of a subscription may take {}",
+        quorate_protocol::message::FollowMatching::MAX_CONDITION_BYTES
+    )]
+    SubscriptionTooLarge {
+        /// Its encoded size, in bytes.
+        bytes: usize,
+    },
 }

@@ -13,7 +13,8 @@ use super::filter::MeasurementFilter;
 
 /// A batch that an owner has stored: some or all of the rows that one write sent to one shard.
 /// [`Self::series`] and [`Self::lines`] apply the subscription's measurement filter;
-/// [`Self::header`] and [`Self::bytes`] cover the whole batch.
+/// [`Self::header`] and [`Self::bytes`] cover all measurements. If the subscription has a condition
+/// on tags, the batch has only the series that meet it.
 #[derive(Clone, Debug)]
 pub struct StoredBatch {
     pub(super) encoded: EncodedBatch,

@@ -1,13 +1,35 @@
-//! Filters the batches of a subscription by measurement.
+//! Filters the batches of a subscription by measurement, and checks its condition on tags.
 //!
 //! Invariants: a batch without a wanted measurement takes no space in the buffer. An unreadable
-//! batch is delivered, so that the consumer sees the error. Nodes send whole batches, so the filter
-//! saves work and memory, but no traffic.
+//! batch is delivered, so that the consumer sees the error. Nodes send all measurements, so the
+//! filter saves work and memory, but no traffic.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::{batch::EncodedBatch, point::key::escape_measurement};
+use quorate_protocol::{
+    batch::EncodedBatch,
+    message::FollowMatching,
+    point::key::escape_measurement,
+    select::{Condition, Matcher},
+};
+
+use crate::error::QueryError;
+
+/// Compiles the condition of a subscription.
+pub(super) fn compile(condition: &Condition) -> Result<Matcher, QueryError> {
+    let matcher = Matcher::new(condition)?;
+    if let Some(field) = condition.fields().first() {
+        let field = String::from_utf8_lossy(field).into_owned();
+        return Err(QueryError::FieldInSubscription { field });
+    }
+
+    let bytes = postcard::to_allocvec(condition).map_or(usize::MAX, |encoded| encoded.len());
+    if bytes > FollowMatching::MAX_CONDITION_BYTES {
+        return Err(QueryError::SubscriptionTooLarge { bytes });
+    }
+    Ok(matcher)
+}
 
 /// Escaped measurement names, or `None` for all measurements. Clones are cheap.
 #[derive(Clone, Debug, Default)]

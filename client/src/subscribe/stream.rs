@@ -18,7 +18,7 @@ use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
     id::{NodeId, ShardId},
-    message::{Bodies, Follow, FollowShard, Followed, MAX_FOLLOWED},
+    message::{Bodies, Follow, FollowMatching, FollowShard, Followed, MAX_FOLLOWED},
 };
 use tokio::{
     sync::watch,
@@ -153,6 +153,10 @@ async fn listen(
     node: NodeId,
     request: Follow,
 ) -> Result<(), FollowError> {
+    let has_bodies = request.shards.iter().any(|shard| shard.bodies != Bodies::None);
+    let can_filter = connection.welcome().minor >= FollowMatching::MINOR;
+    let condition = shared.options.condition.clone().filter(|_| has_bodies && can_filter);
+
     // Set when the listener stops: true if the request must be sent again, false if the node has
     // sent a wrong batch.
     let is_again = Arc::new(OnceLock::new());
@@ -166,7 +170,12 @@ async fn listen(
                 ControlFlow::Break(())
             }
         };
-    connection.listen(&request, listener).await?;
+    match condition {
+        Some(condition) => {
+            connection.listen(&FollowMatching { follow: request, condition }, listener).await?;
+        }
+        None => connection.listen(&request, listener).await?,
+    }
     match is_again.get() {
         Some(true) => Ok(()),
         Some(false) => Err(FollowError::Wrong),
@@ -185,7 +194,7 @@ fn take(
         None
     } else {
         // Copy the body, so that a buffered batch does not keep the whole receive buffer alive.
-        Some(parse(shared, node, notice, Bytes::copy_from_slice(body))?)
+        parse(shared, node, notice, Bytes::copy_from_slice(body))?
     };
 
     let mut shards = shared.shards.locked();
@@ -233,19 +242,30 @@ pub(super) fn times_of(shared: &SharedSubscriptionState, shard: ShardId) -> Rang
     map.shard(shard).map_or(i64::MIN..i64::MAX, |place| place.group.start..place.group.end)
 }
 
+/// Verifies a batch. Returns its series that meet the subscription's condition, if there are any.
 fn parse(
     shared: &SharedSubscriptionState,
     node: NodeId,
     notice: &Followed,
     body: Bytes,
-) -> Result<StoredBatch, FollowError> {
+) -> Result<Option<StoredBatch>, FollowError> {
     let encoded = EncodedBatch::parse(body).map_err(|_| FollowError::Wrong)?;
     let part = encoded.header().part;
-    let length = u32::try_from(encoded.bytes().len()).ok();
-    if (part.batch, part.shard, Some(notice.length)) != (notice.batch, notice.shard, length)
-        || encoded.checksum() != notice.checksum
-    {
+    if (part.batch, part.shard) != (notice.batch, notice.shard) {
         return Err(FollowError::Wrong);
     }
-    Ok(StoredBatch { encoded, node, sequence: notice.sequence, filter: shared.filter.clone() })
+
+    let is_whole =
+        encoded.bytes().len() == notice.length as usize && encoded.checksum() == notice.checksum;
+    let wanted = match &shared.matcher {
+        // A node of protocol 1.9 sends all series, and a later one may send too many.
+        Some(matcher) => encoded
+            .with_series(&|key| matcher.decide(key) == Some(true))
+            .map_err(|_| FollowError::Wrong)?,
+        None if is_whole => Some(encoded),
+        None => return Err(FollowError::Wrong),
+    };
+
+    let filter = shared.filter.clone();
+    Ok(wanted.map(|encoded| StoredBatch { encoded, node, sequence: notice.sequence, filter }))
 }

@@ -20,11 +20,12 @@ use quorate_protocol::{
     id::{BatchId, DatabaseId, NodeId, Sequence, ShardId, Version},
     map::ClusterMap,
     message::{Bodies, Failure, Follow, FollowShard, Followed, MAX_FOLLOWED},
+    select::Condition,
 };
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
-use super::{ChangeFeeds, FeedMembership, FollowerWaker, ring::FeedEntry};
-use crate::{context::NodeContext, routing::RoutingSnapshot};
+use super::{ChangeFeeds, FeedMembership, FollowerWaker, filter::SeriesFilter, ring::FeedEntry};
+use crate::{context::NodeContext, executor::Stopped, routing::RoutingSnapshot};
 
 /// The most batches of one shard that are sent before other shards get their turn.
 const BATCHES_IN_A_ROW: usize = 16;
@@ -65,6 +66,12 @@ pub(crate) struct FeedFlowControl(Mutex<Option<Arc<Semaphore>>>);
 /// The connection to a follower has ended.
 pub(crate) struct FollowerDisconnected;
 
+impl From<Stopped> for FollowerDisconnected {
+    fn from(Stopped: Stopped) -> Self {
+        Self
+    }
+}
+
 /// The receiver of a feed.
 pub(crate) trait FeedFollower: Send + Sync {
     /// Whether the follower may read a database, by the grants in this map.
@@ -85,6 +92,7 @@ impl ChangeFeeds {
         &self,
         cx: &NodeContext,
         request: Follow,
+        condition: Option<Condition>,
         flow_control: &FeedFlowControl,
         follower: &mut impl FeedFollower,
     ) -> Result<Failure, FollowerDisconnected> {
@@ -101,6 +109,16 @@ impl ChangeFeeds {
                 cx.failure(Code::LimitExceeded, "the subscription names too many shards; split it")
             );
         }
+
+        let filter = match condition {
+            Some(condition) => {
+                match SeriesFilter::compile(condition, self.filters.clone()).await? {
+                    Ok(filter) => Some(filter),
+                    Err(error) => return Ok(cx.failure(Code::Invalid, error.to_string())),
+                }
+            }
+            None => None,
+        };
 
         let mut changes = cx.routing.changes();
         let Ok(snapshot) = cx.snapshot_for(request.meta_index).await else {
@@ -160,7 +178,8 @@ impl ChangeFeeds {
             while !changes.has_changed().unwrap_or(true) {
                 for (shard, dirty) in shards.iter_mut().zip(&waker.dirty) {
                     if dirty.swap(false, Ordering::AcqRel) {
-                        let more = self.send_shard(shard, flow_control, follower).await?;
+                        let more =
+                            self.send_shard(shard, filter.as_ref(), flow_control, follower).await?;
                         dirty.fetch_or(more, Ordering::AcqRel);
                     }
                 }
@@ -184,6 +203,7 @@ impl ChangeFeeds {
     async fn send_shard(
         &self,
         shard: &mut FollowedShard,
+        filter: Option<&SeriesFilter>,
         flow_control: &FeedFlowControl,
         follower: &mut impl FeedFollower,
     ) -> Result<bool, FollowerDisconnected> {
@@ -223,7 +243,12 @@ impl ChangeFeeds {
             let missed = std::mem::take(&mut shard.missed);
             let frame = Followed { missed, ..batch_frame(sequence, &batch) };
             let body = if has_body {
-                share(budget, self.send_bytes(), batch.bytes().clone()).await?
+                let bytes = match filter {
+                    // The future is boxed, so that it does not enlarge every follower.
+                    Some(filter) => Box::pin(filter.apply(batch)).await?,
+                    None => batch.bytes().clone(),
+                };
+                share(budget, self.send_bytes(), bytes).await?
             } else {
                 Bytes::new()
             };

@@ -32,7 +32,7 @@ impl World {
     fn new(config: FeedConfig) -> Self {
         let dir = tempfile::TempDir::new().unwrap();
         let shards = ShardStore::open(Config::default(), dir.path(), Executor::Inline).unwrap();
-        Self { feeds: ChangeFeeds::new(config, shards), _dir: dir }
+        Self { feeds: ChangeFeeds::new(config, shards, Executor::Inline), _dir: dir }
     }
 
     /// What the sink does with a record that is synced.
@@ -137,11 +137,12 @@ async fn all_feeds_keep_no_more_than_they_may_and_nothing_when_nobody_follows() 
     world.store(1, sequence + 1);
     assert_eq!(world.feeds.kept_bytes(), 0);
 
-    let places = (world.feeds.enter(1), world.feeds.enter(1));
-    assert!(places.0.is_ok() && places.1.is_ok() && world.feeds.enter(1).is_err());
+    let places = (world.feeds.enter(1, 0), world.feeds.enter(1, 0));
+    assert!(places.0.is_ok() && places.1.is_ok() && world.feeds.enter(1, 0).is_err());
     drop(places);
-    assert!(world.feeds.enter(1).is_ok());
-    assert!(world.feeds.enter(10_000).unwrap_err().contains("no memory"));
+    assert!(world.feeds.enter(1, 0).is_ok());
+    assert!(world.feeds.enter(10_000, 0).unwrap_err().contains("no memory"));
+    assert!(world.feeds.enter(1, 2 << 20).unwrap_err().contains("no memory"));
 }
 
 #[tokio::test(start_paused = true)]

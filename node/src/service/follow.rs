@@ -13,6 +13,7 @@ use quorate_protocol::{
     id::DatabaseId,
     map::ClusterMap,
     message::{Follow, Followed},
+    select::Condition,
 };
 
 use super::{NodeServices, grants};
@@ -20,6 +21,7 @@ use crate::{
     feed::{FeedFollower, FollowerDisconnected},
     peer::Peer,
     session::ReplySink,
+    shard::condition_bytes,
 };
 
 /// A client that has subscribed to new writes, and the reply stream on which it receives them.
@@ -41,8 +43,18 @@ impl FeedFollower for FeedSubscriber<'_> {
 impl NodeServices {
     /// Streams the new batches of the requested shards to a client, until the client disconnects,
     /// the shards are gone, or this node stops.
-    pub(super) async fn follow(&self, peer: &Peer, request: Follow, mut reply: ReplySink) {
-        match self.feeds.enter(request.shards.len()) {
+    pub(super) async fn follow(
+        &self,
+        peer: &Peer,
+        request: Follow,
+        condition: Option<Condition>,
+        mut reply: ReplySink,
+    ) {
+        let bytes_of = |condition| {
+            let texts = postcard::to_allocvec(condition).map_or(0, |encoded| encoded.len());
+            texts + condition_bytes(condition)
+        };
+        match self.feeds.enter(request.shards.len(), condition.as_ref().map_or(0, bytes_of)) {
             Ok(slot) => reply.stay_open(slot),
             Err(why) => {
                 let mut busy = self.cx.failure(Code::Busy, why);
@@ -55,7 +67,7 @@ impl NodeServices {
         let mut subscriber = FeedSubscriber { peer, reply: &mut reply };
         let ended = tokio::select! {
             biased;
-            ended = self.feeds.serve(&self.cx, request, &flow_control, &mut subscriber) => ended,
+            ended = self.feeds.serve(&self.cx, request, condition, &flow_control, &mut subscriber) => ended,
             () = stopping => Ok(self.cx.failure(Code::ShuttingDown, "use another replica")),
         };
         if let Ok(failure) = ended {

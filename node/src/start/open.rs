@@ -84,7 +84,7 @@ pub(super) async fn open(
         applied: shards.found_applied(),
         durability: config.durability,
     };
-    let feeds = ChangeFeeds::new(config.feed.clone(), shards.clone());
+    let feeds = ChangeFeeds::new(config.feed.clone(), shards.clone(), executor);
     let ledger =
         Arc::new(ArrivalLedger::open(&data, identity.cluster(), node_env.env.clock.wall_ns()));
     let sink = Arc::new(ShardSink::new(shards.clone(), Arc::clone(&feeds), Arc::clone(&ledger)));

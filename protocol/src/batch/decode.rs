@@ -29,6 +29,7 @@ mod lazy;
 mod measurement;
 mod renumber;
 mod samples;
+mod subset;
 mod tags;
 
 pub use block_index::BlockIndex;

@@ -5,17 +5,13 @@
 //! the values that no deletion covers. So it is stored like any other part, and every replica
 //! computes the same result.
 
-use std::{collections::BTreeMap, iter};
+use std::iter;
 
 use bytes::Bytes;
 
 use super::{Deletions, Reach};
-use crate::{
-    batch::{
-        Batch, DecodeError, DecodedBatch, DecodedMeasurement, DecodedSeries, EncodeError,
-        EncodedBatch, Selection, encode_part,
-    },
-    point::Point,
+use crate::batch::{
+    DecodeError, DecodedBatch, DecodedMeasurement, DecodedSeries, EncodeError, EncodedBatch,
 };
 
 /// A bitmap of the rows of a part that have a value which a deletion covers. It has one bit for
@@ -138,27 +134,11 @@ impl Deletions {
 
     fn encode_rest(&self, part: &DecodedBatch) -> Result<Option<EncodedBatch>, StripError> {
         let header = &part.header.part;
-        let mut batch = Batch::new();
-        let mut ids = BTreeMap::new();
-        for (measurement, series) in series_of(part) {
+        let rest = part.encode_subset(|measurement, series| {
             let mut rows = measurement.rows(series, header.version);
             self.apply(header.policy, &series.key, &mut rows);
-            for (row, time) in rows.times.iter().enumerate() {
-                let columns = rows.columns.iter();
-                let fields = columns
-                    .filter_map(|column| Some((column.name.clone(), column.get(row)?.to_value())));
-                batch.push(&Point::from_row(series.key.clone(), fields.collect(), *time));
-            }
-            for column in rows.columns {
-                ids.insert((measurement.name.to_vec(), column.name.to_vec()), column.field);
-            }
-        }
-        if batch.is_empty() {
-            return Ok(None);
-        }
-        let id = |measurement: &[u8], field: &[u8], _| {
-            ids.get(&(measurement.to_vec(), field.to_vec())).copied()
-        };
-        Ok(Some(EncodedBatch::parse(encode_part(&batch, header, Selection::All, &id)?)?))
+            Some(rows)
+        })?;
+        Ok(rest.map(EncodedBatch::parse).transpose()?)
     }
 }

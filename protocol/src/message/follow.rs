@@ -7,9 +7,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Request;
 use crate::{
     code::Code,
+    frame::Message,
     id::{BatchId, MetaIndex, Sequence, ShardId, Version},
+    select::Condition,
 };
 
 /// The maximum number of shards in one [`Follow`].
@@ -23,6 +26,32 @@ pub struct Follow {
     pub meta_index: MetaIndex,
     /// The shards to follow, without duplicates. There must be between one and [`MAX_FOLLOWED`].
     pub shards: Vec<FollowShard>,
+}
+
+/// A [`Follow`] with a condition on tags behind it. It has the same op.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FollowMatching {
+    /// The fields that earlier minor versions also have.
+    pub follow: Follow,
+    /// The node leaves the series that fail this condition out of the batches that it sends. It may
+    /// keep some, so the follower must test them too.
+    pub condition: Condition,
+}
+
+impl FollowMatching {
+    /// The first minor version of the protocol that has the condition.
+    pub const MINOR: u16 = 10;
+    /// The maximum size of the encoded condition. It fits into a header beside [`MAX_FOLLOWED`]
+    /// shards.
+    pub const MAX_CONDITION_BYTES: usize = 16 << 10;
+}
+
+impl Message for FollowMatching {
+    const OP: u16 = Follow::OP;
+}
+
+impl Request for FollowMatching {
+    type Reply = Followed;
 }
 
 /// One shard of a [`Follow`].
@@ -51,7 +80,7 @@ pub enum Bodies {
 
 /// One frame of the answer to [`Follow`]. The first frame for each shard gives the starting
 /// position, and has `length` 0. Each later frame reports one batch. If the content was requested,
-/// the payload is the batch as it was appended.
+/// the payload is the batch as it was appended, less the series that a [`FollowMatching`] excludes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Followed {
     /// The shard.

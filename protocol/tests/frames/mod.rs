@@ -226,6 +226,18 @@ pub(crate) fn cases() -> Vec<Case> {
             b"",
         ),
         case(
+            "follow-matching",
+            21,
+            FollowMatching {
+                follow: Follow {
+                    meta_index: MetaIndex(12),
+                    shards: vec![FollowShard { shard: ShardId(7), after: None, bodies: Bodies::All }],
+                },
+                condition: quorate_protocol::select::Condition::tag("host", "a"),
+            },
+            b"",
+        ),
+        case(
             "followed-beginning",
             21,
             Followed {

@@ -5,12 +5,11 @@
 
 use bytes::Bytes;
 
-use super::{DecodedBatch, EncodedBatch};
+use super::{DecodedBatch, EncodedBatch, subset::push_rows};
 use crate::{
     batch::{Batch, DecodeError, EncodeError, PartHeader, Selection, encode_part},
     id::{FieldId, MetaIndex},
     map::Schema,
-    point::Point,
 };
 
 impl EncodedBatch {
@@ -44,12 +43,7 @@ impl DecodedBatch {
         let header = PartHeader { meta_index, ..self.header.part };
         let mut batch = Batch::new();
         for (key, _, rows) in self.into_rows() {
-            for (row, time) in rows.times.iter().enumerate() {
-                let columns = rows.columns.iter();
-                let fields = columns
-                    .filter_map(|column| Some((column.name.clone(), column.get(row)?.to_value())));
-                batch.push(&Point::from_row(key.clone(), fields.collect(), *time));
-            }
+            push_rows(&mut batch, &key, &rows);
         }
         let id = |measurement: &[u8], field: &[u8], _| {
             schema.field(measurement, field).map(|known| known.id)
