@@ -28,9 +28,10 @@
 //! [`Client::write_lines`]: crate::Client::write_lines
 
 // Reading order: `call` runs one write. `route` splits its batch by shard, `encode` makes the
-// parts, and `part` and `copy` send a part to its owners. `converged` follows the copies
-// afterwards, and `resend` sends the failed rows again. `covered` and `dropped_fields` handle the
-// rows that meet a deletion, and `refused` resends the valid rows of a part that nodes refuse.
+// parts, `quorum` decides how a part reaches its owners, and `part` carries that out. `converged`
+// follows the copies afterwards, and `resend` sends the failed rows again. `covered` and
+// `dropped_fields` handle the rows that meet a deletion, and `refused` resends the valid rows of a
+// part that nodes refuse.
 // `new_fields` chooses the fields to register, and `metadata` creates them and the shard groups.
 
 mod backpressure;
@@ -38,16 +39,14 @@ mod budget;
 mod call;
 mod conflict;
 mod converged;
-mod copy;
 mod covered;
 mod dropped_fields;
 mod encode;
-mod hint_gate;
 mod metadata;
 mod new_fields;
 mod outcomes;
 mod part;
-mod redirect;
+mod quorum;
 mod refused;
 mod report;
 mod resend;

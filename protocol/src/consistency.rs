@@ -76,7 +76,7 @@ impl FromStr for Level {
 }
 
 /// The state of one owner's copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Copy {
     /// The owner has not answered yet.
     Outstanding,
@@ -89,7 +89,7 @@ pub enum Copy {
 }
 
 /// Whether a write has reached its consistency level.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Verdict {
     /// The level is neither reached nor impossible yet.
     Waiting,
@@ -100,7 +100,7 @@ pub enum Verdict {
 }
 
 /// Counts the owners' answers to a write to one shard, and decides whether its level is reached.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 pub struct Tracker {
     level: Level,
     copies: Vec<Copy>,

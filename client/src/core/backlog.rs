@@ -19,8 +19,8 @@
 //!   bounds the marks too.
 //!
 //! Memory: one entry for each part in progress, which the budget bounds, and one for each owner and
-//! shard of these parts. `write/part.rs` registers parts, `write/copy.rs` registers waiting copies,
-//! and `write/backpressure.rs` asks for free budget.
+//! shard of these parts. `write/part.rs` registers parts and their waiting copies, and
+//! `write/backpressure.rs` asks for free budget.
 
 mod state;
 
@@ -63,8 +63,8 @@ impl SlowReplicaBacklog {
 
     /// Registers a new part with its share of the budget.
     pub(crate) fn enter(self: &Arc<Self>, shard: ShardId, bytes: usize) -> BacklogEntry {
-        let id = self.with(|state| state.enter(shard, bytes, Instant::now()));
-        BacklogEntry { backlog: Arc::clone(self), id }
+        let (id, let_go) = self.with(|state| state.enter(shard, bytes, Instant::now()));
+        BacklogEntry { backlog: Arc::clone(self), id, let_go }
     }
 
     /// The interval at which a write that waits for free budget calls [`Self::make_room`].
@@ -83,7 +83,7 @@ impl SlowReplicaBacklog {
     /// Frees budget by telling parts to stop waiting for slow owners, as far as that is needed and
     /// allowed.
     pub(crate) fn make_room(&self) {
-        // Cancelling a token wakes the tasks of the part, so it is done outside the lock.
+        // Cancelling a token wakes the task of the part, so it is done outside the lock.
         for token in self.with(|state| state.let_go(Instant::now())) {
             token.cancel();
         }
@@ -115,12 +115,29 @@ impl ClientCore {
 pub(crate) struct BacklogEntry {
     backlog: Arc<SlowReplicaBacklog>,
     id: u64,
+    let_go: CancellationToken,
 }
 
 impl BacklogEntry {
-    /// The id by which the part's copies refer to it.
-    pub(crate) const fn id(&self) -> u64 {
-        self.id
+    /// Registers that the part waits for an owner, unless it does so already.
+    pub(crate) fn wait(&self, owner: NodeId) {
+        self.backlog.with(|state| state.wait(self.id, owner));
+    }
+
+    /// Records that an owner has answered for its copy.
+    pub(crate) fn answered(&self, owner: NodeId) {
+        self.backlog.with(|state| state.answered(self.id, owner, Instant::now()));
+    }
+
+    /// Records that the part no longer waits for an owner that has not answered.
+    pub(crate) fn stop_waiting(&self, owner: NodeId) {
+        self.backlog.with(|state| state.end(self.id, owner, Instant::now()));
+    }
+
+    /// Returns when the part must stop waiting for its owners, because the client gives their
+    /// copies up to free memory or to close.
+    pub(crate) fn released(&self) -> impl Future<Output = ()> + use<> {
+        self.let_go.clone().cancelled_owned()
     }
 
     /// Records that the part has reached its consistency level, so the client may give up its
@@ -133,43 +150,7 @@ impl BacklogEntry {
 
 impl Drop for BacklogEntry {
     fn drop(&mut self) {
-        self.backlog.with(|state| state.leave(self.id));
-    }
-}
-
-/// A guard that registers a copy as waiting for its owner, until it is dropped.
-#[derive(Debug)]
-pub(crate) struct PendingCopyGuard<'a> {
-    backlog: &'a SlowReplicaBacklog,
-    part: u64,
-    owner: NodeId,
-    let_go: CancellationToken,
-}
-
-impl SlowReplicaBacklog {
-    /// Registers a copy of this part that waits for its owner.
-    pub(crate) fn wait(&self, part: u64, owner: NodeId) -> PendingCopyGuard<'_> {
-        let let_go = self.with(|state| state.wait(part, owner));
-        PendingCopyGuard { backlog: self, part, owner, let_go }
-    }
-}
-
-impl PendingCopyGuard<'_> {
-    /// Returns when the copy must stop waiting, because the client gives it up to free memory or to
-    /// close.
-    pub(crate) async fn let_go(&self) {
-        self.let_go.cancelled().await;
-    }
-
-    /// Records that the owner has answered for this copy.
-    pub(crate) fn answered(self) {
-        self.backlog.with(|state| state.answered(self.part, self.owner, Instant::now()));
-    }
-}
-
-impl Drop for PendingCopyGuard<'_> {
-    fn drop(&mut self) {
-        self.backlog.with(|state| state.end(self.part, self.owner, Instant::now()));
+        self.backlog.with(|state| state.leave(self.id, Instant::now()));
     }
 }
 

@@ -62,19 +62,6 @@ impl ClientCore {
         let _ = timeout_at(deadline, up).await;
     }
 
-    /// The nodes that may hold hints: the healthy nodes, or all live nodes if fewer than `copies`
-    /// are healthy.
-    pub(crate) fn holders(&self, copies: usize) -> Vec<NodeId> {
-        let live = self.live();
-        let healthy: Vec<NodeId> =
-            live.iter().copied().filter(|node| self.is_healthy(*node)).collect();
-        if healthy.len() < copies { live } else { healthy }
-    }
-
-    fn is_healthy(&self, node: NodeId) -> bool {
-        self.rank(node) == HealthRank::Well
-    }
-
     /// Asks each owner's circuit breaker for permission to send a part; `None` means that the owner
     /// counts as down. If the breakers admit too few owners for `level`, other connected owners get
     /// permission anyway.
@@ -85,7 +72,7 @@ impl ClientCore {
             peers.iter().map(|peer| peer.as_ref()?.admit()).collect();
         let needed = match level {
             // No owner is needed, because a healthy node can keep a hint.
-            Level::Any if self.live().iter().any(|node| self.is_healthy(*node)) => 0,
+            Level::Any if self.live().iter().any(|node| self.rank(*node) == HealthRank::Well) => 0,
             Level::Any => 1,
             level => level.required(owners.len()),
         };

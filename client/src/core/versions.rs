@@ -78,17 +78,6 @@ pub(crate) struct VersionAssigner {
     pub(crate) resends: ResendVersionTable,
 }
 
-/// The highest version of other writes that nodes have reported in their answers to one part. Nodes
-/// report only versions that were ahead of the clock of the client that wrote them.
-#[derive(Debug, Default)]
-pub(crate) struct ReportedVersions(AtomicU64);
-
-impl ReportedVersions {
-    pub(crate) fn add(&self, ahead: Version) {
-        self.0.fetch_max(ahead.0, Ordering::Relaxed);
-    }
-}
-
 /// A write's position in the order of its client's writes. The ticket lives from the start of the
 /// write until its caller has the result.
 pub(crate) struct WriteOrderTicket {
@@ -131,8 +120,8 @@ impl WriteOrderTicket {
 
     /// Returns the final version of the write's rows in one shard, after they have reached their
     /// level. If it is higher than the version that was sent, they must be sent again with it.
-    pub(crate) fn settle(&self, shard: ShardId, reported: &ReportedVersions) -> Version {
-        let earlier = Version(reported.0.load(Ordering::Relaxed));
+    /// `earlier` is the highest version of other writes that the owners have reported.
+    pub(crate) fn settle(&self, shard: ShardId, earlier: Version) -> Version {
         let limit = self.versions.cluster_time();
         self.versions.order.locked().settle(self.number, shard, earlier, limit)
     }

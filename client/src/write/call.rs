@@ -2,8 +2,8 @@
 //! retention policy, takes a version from its hybrid logical clock, splits the rows into one *part*
 //! for each shard, and waits until every part has reached the consistency level.
 //!
-//! [`crate::write::encode`] makes the parts, [`crate::write::part`] decides whether one has reached
-//! its level, and [`crate::write::retry`] makes further attempts.
+//! [`crate::write::encode`] makes the parts, [`crate::write::quorum`] decides whether one has
+//! reached its level, and [`crate::write::retry`] makes further attempts.
 //!
 //! Invariants:
 //!

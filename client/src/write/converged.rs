@@ -104,7 +104,7 @@ async fn check(
     let Some(at) = part.copies.iter().position(|copy| copy.owner == owner) else {
         return compare(core, part, owner, Lacking::NewOwner, deadline).await;
     };
-    let (copy, working) = part.tracker.copy(at);
+    let copy = part.tracker.copy(at);
     if copy.held {
         return CopyStatus::Stored;
     }
@@ -115,10 +115,10 @@ async fn check(
         return CopyStatus::Never(Lacking::Refused);
     }
 
-    let mut status = if working {
-        CopyStatus::NotYet(Lacking::UnderWay)
-    } else {
+    let mut status = if copy.ended {
         CopyStatus::Never(Lacking::Abandoned)
+    } else {
+        CopyStatus::NotYet(Lacking::UnderWay)
     };
     // The copy is lost only if none of its hints can be delivered and the client is placing no new
     // hint.
@@ -186,7 +186,7 @@ async fn compare(
         to: part.tracker.to.saturating_add(1),
         ..DigestRange::default()
     };
-    let holds = |(at, _): &(usize, _)| part.tracker.copy(*at).0.held;
+    let holds = |(at, _): &(usize, _)| part.tracker.copy(*at).held;
     let others = part.copies.iter().enumerate().filter(holds).map(|(_, copy)| copy.owner);
     // Prefer a live owner, because the first one may have left since the write.
     let Some(other) = others.min_by_key(|node| !core.is_live(*node)) else {

@@ -17,11 +17,9 @@
 use std::{
     collections::{BTreeSet, HashSet},
     mem,
-    sync::Mutex,
 };
 
 use bytes::Bytes;
-use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::{DecodedBatch, DecodedMeasurement, EncodedBatch},
     code::Code,
@@ -46,7 +44,10 @@ pub(super) fn explanation() -> Explanation {
 
 /// Collects the rows of one part that nodes report as covered by a deletion.
 #[derive(Debug, Default)]
-pub(crate) struct CoveredRowsCollector(Mutex<(CoveredRows, MetaIndex)>);
+pub(crate) struct CoveredRowsCollector {
+    rows: CoveredRows,
+    index: MetaIndex,
+}
 
 /// A part in which a deletion covers some rows.
 #[derive(Debug)]
@@ -69,18 +70,17 @@ struct CoveredBatchRows {
 
 impl CoveredRowsCollector {
     /// Records the payload of a node's answer, and the index of that node's map.
-    pub(super) fn add(&self, payload: &[u8], index: MetaIndex) {
+    pub(super) fn add(&mut self, payload: &[u8], index: MetaIndex) {
         if !payload.is_empty() {
-            let mut known = self.0.locked();
-            known.0.add(payload);
-            known.1 = known.1.max(index);
+            self.rows.add(payload);
+            self.index = self.index.max(index);
         }
     }
 
     /// Takes the covered rows that nodes have reported so far for the encoded `part`. Returns
     /// `None` if there are none.
-    pub(super) fn take(&self, part: &Bytes) -> Option<CoveredPart> {
-        let (rows, index) = mem::take(&mut *self.0.locked());
+    pub(super) fn take(&mut self, part: &Bytes) -> Option<CoveredPart> {
+        let Self { rows, index } = mem::take(self);
         (!rows.is_empty()).then(|| CoveredPart { part: part.clone(), rows, index })
     }
 }

@@ -17,25 +17,18 @@ use quorate_protocol::{
 };
 
 use super::{
-    WriteCoordinator,
-    covered::{self, CoveredRowsCollector},
+    WriteCoordinator, covered,
     dropped_fields::DroppedNames,
-    hint_gate::HintGate,
     outcomes::StartedPart,
     part::{self, OutgoingPart},
-    refused::RefusedRowsCollector,
     route::{RowSelection, ShardRows},
     rows::{narrow, row_ids, split},
 };
-use crate::{
-    core::versions::{ReportedVersions, ResendVersions},
-    error::Explanation,
-};
+use crate::{core::versions::ResendVersions, error::Explanation};
 
-/// The bytes of budget charged for each task of a part. Without this charge, small parts would use
-/// several times their budgeted memory. The figure was measured in a release build with 10,000
-/// parts in flight.
-const TASK_BYTES: usize = 2 << 10;
+/// The bytes of budget charged for a part's task, and for each of its requests. Without this
+/// charge, small parts would use several times their budgeted memory.
+const STATE_BYTES: usize = 2 << 10;
 
 impl WriteCoordinator<'_> {
     /// Encodes and starts the parts of these shards.
@@ -122,8 +115,8 @@ impl WriteCoordinator<'_> {
                     }
                 };
 
-                let tasks = 1 + shard.owners.len();
-                let Some(reservation) = self.reserve(bytes.len() + tasks * TASK_BYTES).await else {
+                let state_bytes = (1 + shard.owners.len()) * STATE_BYTES;
+                let Some(reservation) = self.reserve(bytes.len() + state_bytes).await else {
                     let detail = Explanation::with_remedy(
                         "the client's budget is full",
                         "wait or raise budget_bytes",
@@ -149,12 +142,7 @@ impl WriteCoordinator<'_> {
                     rows,
                     from,
                     to,
-                    renewed: false,
-                    is_stored: false.into(),
-                    hint_gate: HintGate::default(),
-                    coverage: CoveredRowsCollector::default(),
-                    refusals: RefusedRowsCollector::default(),
-                    reported: ReportedVersions::default(),
+                    is_repeated: false,
                     recorder: self.recorder.part(),
                 };
 

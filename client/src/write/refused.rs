@@ -16,11 +16,9 @@
 use std::{
     collections::{BTreeMap, HashSet},
     mem,
-    sync::Mutex,
 };
 
 use bytes::Bytes;
-use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::{EncodedBatch, MeasurementBuilder},
     code::Code,
@@ -31,7 +29,11 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{WriteCoordinator, copy::refusal_detail, part::OutgoingPart, selection};
+use super::{
+    WriteCoordinator,
+    part::{OutgoingPart, refusal_detail},
+    selection,
+};
 use crate::{
     error::{FailedRows, RowId},
     receipt::PartReceipt,
@@ -54,7 +56,7 @@ enum RowRefusalCause {
 /// Collects the nodes that refuse one part because of some of its rows, and the rows that each node
 /// reports.
 #[derive(Debug, Default)]
-pub(crate) struct RefusedRowsCollector(Mutex<BTreeMap<NodeId, Option<RefusedRows>>>);
+pub(crate) struct RefusedRowsCollector(BTreeMap<NodeId, Option<RefusedRows>>);
 
 /// A part that has missed its level because of some of its rows.
 #[derive(Debug)]
@@ -66,32 +68,43 @@ pub(crate) struct RefusedPart {
     refusals_needed: usize,
 }
 
-impl OutgoingPart {
-    /// Records the rows that a node's answer reports as covered by a deletion or as refused.
-    pub(super) fn note_rows(&self, node: NodeId, written: &Written, payload: &[u8]) {
-        let mut covered = payload;
+impl RefusedRowsCollector {
+    /// Records the rows that a node's answer to the encoded `part` reports as refused. Returns the
+    /// rest of the payload, which names the rows that a deletion covers.
+    pub(super) fn add<'p>(
+        &mut self,
+        node: NodeId,
+        part: &Bytes,
+        written: &Written,
+        payload: &'p [u8],
+    ) -> &'p [u8] {
         if RefusedRows::belong_to(written)
-            && let Ok(part) = EncodedBatch::parse_verified(self.bytes.clone())
+            && let Ok(part) = EncodedBatch::parse_verified(part.clone())
         {
-            let named;
-            (covered, named) = RefusedRows::from_payload(payload, part.header().rows);
-            self.refusals.0.locked().insert(node, named);
+            let (covered, named) = RefusedRows::from_payload(payload, part.header().rows);
+            self.0.insert(node, named);
+            return covered;
         }
-        self.coverage.add(covered, written.meta_index);
+        payload
     }
 
     /// Takes the nodes' refusals, if the part has failed with a code that may apply to only some of
     /// its rows.
-    pub(super) fn refused(&self, code: Code, level: Level) -> Option<Box<RefusedPart>> {
+    pub(super) fn take(
+        &mut self,
+        part: &OutgoingPart,
+        code: Code,
+        level: Level,
+    ) -> Option<Box<RefusedPart>> {
         if !RefusedRows::explain(code) {
             return None;
         }
-        let nodes = mem::take(&mut *self.refusals.0.locked());
-        let spare = self.owners.len().saturating_sub(level.required(self.owners.len()));
+        let nodes = mem::take(&mut self.0);
+        let spare = part.owners.len().saturating_sub(level.required(part.owners.len()));
         let decisive = nodes.len().clamp(1, spare + 1);
         let named = nodes.into_iter().filter_map(|(node, rows)| Some((node, rows?))).collect();
         Some(Box::new(RefusedPart {
-            part: self.bytes.clone(),
+            part: part.bytes.clone(),
             refusals_by_node: named,
             refusals_needed: decisive,
         }))
@@ -194,8 +207,7 @@ impl WriteCoordinator<'_> {
                 } else {
                     Code::SeriesLimit
                 };
-                let detail =
-                    refusal_detail(&format!("node {}", self.core.name_of(node)), Some(code));
+                let detail = refusal_detail(&format!("node {}", self.core.name_of(node)), code);
                 at_fault.push(FailedRows::new(rows, failed.shard, code, failed.certainty, detail));
             } else if is_divided {
                 self.outcomes.pieces.push(rows);

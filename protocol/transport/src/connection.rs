@@ -417,12 +417,22 @@ impl Connection {
     /// [`RequestError::NotSent`] if the payload is too large for the peer, the deadline passes, or
     /// the connection is lost.
     pub async fn reserve(&self, bytes: usize, deadline: Instant) -> Result<Permit, RequestError> {
-        let need = self.need(bytes)?;
-        if self.request_slots.available_permits() == 0
-            || self.credit.available_permits() < need as usize
-        {
-            metrics::counter!("quorate_client_credit_waits_total").increment(1);
+        match self.try_reserve(bytes) {
+            // Box the wait, which is rare, so that the future of every request stays small.
+            Err(RequestError::NotSent(NotSent::Full)) => {
+                Box::pin(self.wait_for_permit(bytes, deadline)).await
+            }
+            result => result,
         }
+    }
+
+    async fn wait_for_permit(
+        &self,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Permit, RequestError> {
+        metrics::counter!("quorate_client_credit_waits_total").increment(1);
+        let need = self.need(bytes)?;
         let acquire = async {
             let request = Arc::clone(&self.request_slots).acquire_owned().await;
             let credit = match need {

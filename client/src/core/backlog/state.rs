@@ -75,7 +75,14 @@ impl BacklogState {
         }
     }
 
-    pub(super) fn enter(&mut self, shard: ShardId, bytes: usize, started: Instant) -> u64 {
+    /// Returns the part's id, and the token that is cancelled when the part is released.
+    pub(super) fn enter(
+        &mut self,
+        shard: ShardId,
+        bytes: usize,
+        started: Instant,
+    ) -> (u64, CancellationToken) {
+        let let_go = CancellationToken::new();
         self.last_part_id += 1;
         self.held_bytes += bytes;
         let part = BackloggedPart {
@@ -85,14 +92,18 @@ impl BacklogState {
             reached_level: false,
             leaving: false,
             pending_replicas: Vec::new(),
-            let_go: CancellationToken::new(),
+            let_go: let_go.clone(),
         };
         self.parts.insert(self.last_part_id, part);
-        self.last_part_id
+        (self.last_part_id, let_go)
     }
 
-    pub(super) fn leave(&mut self, id: u64) {
-        self.ready.remove(&id);
+    pub(super) fn leave(&mut self, id: u64, now: Instant) {
+        // A part still waits for owners if its runtime has dropped it.
+        while let Some(owner) = self.parts.get(&id).and_then(|part| part.pending_replicas.last()) {
+            self.end(id, *owner, now);
+        }
+
         let Some(part) = self.parts.remove(&id) else { return };
         self.held_bytes -= part.bytes;
         if part.leaving {
@@ -100,15 +111,18 @@ impl BacklogState {
         }
     }
 
-    pub(super) fn wait(&mut self, id: u64, owner: NodeId) -> CancellationToken {
-        let Some(part) = self.parts.get_mut(&id) else { return CancellationToken::new() };
+    pub(super) fn wait(&mut self, id: u64, owner: NodeId) {
+        let Some(part) = self.parts.get_mut(&id) else { return };
+        if part.pending_replicas.contains(&owner) {
+            return;
+        }
+
         part.pending_replicas.push(owner);
         self.owners.entry((owner, part.shard)).or_default().parts.insert(id);
         if part.reached_level && !part.leaving {
             self.ready.insert(id);
             *self.nodes.entry(owner).or_default() += part.bytes;
         }
-        part.let_go.clone()
     }
 
     pub(super) fn reach(&mut self, id: u64) {

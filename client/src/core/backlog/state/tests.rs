@@ -12,8 +12,8 @@ fn state() -> BacklogState {
 
 /// A part of ten bytes that waits for node three only.
 fn part(state: &mut BacklogState, at: Instant, reached: bool) -> (u64, CancellationToken) {
-    let id = state.enter(SHARD, 10, at);
-    let token = state.wait(id, THREE);
+    let (id, token) = state.enter(SHARD, 10, at);
+    state.wait(id, THREE);
     if reached {
         state.reach(id);
     }
@@ -37,7 +37,7 @@ async fn the_oldest_go_as_many_as_needed_and_none_in_time() {
     state.enter(SHARD, 40, begun);
     state.wanted = 15;
     let_go(&mut state, begun + SLOW_AFTER);
-    assert_eq!(chosen(&parts), [], "in time");
+    assert!(chosen(&parts).is_empty(), "in time");
     let late = begun + SLOW_AFTER + Duration::from_millis(1);
     let_go(&mut state, late);
     assert_eq!(chosen(&parts), [1, 2]);
@@ -48,8 +48,7 @@ async fn the_oldest_go_as_many_as_needed_and_none_in_time() {
     assert_eq!(chosen(&parts), [1, 2, 3, 4, 5]);
     assert!(!unreached.1.is_cancelled(), "its level is not reached");
     for (id, _) in &parts {
-        state.end(*id, THREE, late);
-        state.leave(*id);
+        state.leave(*id, late);
     }
     assert_eq!((state.held_bytes, state.leaving_bytes, state.nodes.len()), (50, 0, 0));
 }
@@ -65,23 +64,23 @@ async fn of_a_slow_owner_the_oldest_stays_until_it_was_slow_itself() {
     state.wanted = 10;
     let_go(&mut state, late);
     assert!(first.1.is_cancelled());
-    assert_eq!(chosen(&parts), []);
+    assert!(chosen(&parts).is_empty());
     state.end(first.0, THREE, late);
-    state.leave(first.0);
+    state.leave(first.0, late);
     parts.push(part(&mut state, late, true));
     let_go(&mut state, late);
     assert_eq!(chosen(&parts), [3], "the oldest tells when it is well again");
 
     // The owner has answered in time, so its copies are awaited again.
     state.answered(2, THREE, late + SLOW_AFTER);
-    state.leave(2);
+    state.leave(2, late + SLOW_AFTER);
     state.enter(SHARD, 10, late);
     state.wanted = 100;
     let_go(&mut state, late + SLOW_AFTER);
     assert_eq!(chosen(&parts), [3]);
     for (id, _) in &parts {
         state.end(*id, THREE, late + SLOW_AFTER);
-        state.leave(*id);
+        state.leave(*id, late + SLOW_AFTER);
     }
     assert!(state.owners.is_empty() && state.ready.is_empty() && state.nodes.is_empty());
 }
@@ -91,12 +90,12 @@ async fn a_slow_node_keeps_its_share_and_no_more_though_nobody_waits() {
     let mut state = state();
     let begun = Instant::now();
     // Node 2 is slow too, but its parts stay within the budget for one node.
-    let other = state.enter(SHARD, 10, begun);
-    let of_other = state.wait(other, NodeId(2));
+    let (other, of_other) = state.enter(SHARD, 10, begun);
+    state.wait(other, NodeId(2));
     state.reach(other);
     let parts: Vec<_> = (0..7).map(|_| part(&mut state, begun, true)).collect();
     let_go(&mut state, begun + SLOW_AFTER);
-    assert_eq!(chosen(&parts), []);
+    assert!(chosen(&parts).is_empty());
     let_go(&mut state, begun + SLOW_AFTER * 2);
     assert_eq!(chosen(&parts), [2, 3]);
     assert_eq!(state.nodes[&THREE], 50);

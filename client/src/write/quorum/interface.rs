@@ -1,0 +1,228 @@
+//! What a quorum write is given, and what it returns. A replica is named by its index among the
+//! part's owners.
+//!
+//! Invariant: an answer counts as "not stored" only if its code proves that.
+
+use std::time::Duration;
+
+use quorate_protocol::{
+    code::{Class, Code},
+    consistency::Level,
+    id::{BatchId, Epoch, MetaIndex, NodeId, Sequence, ShardId},
+    message::Answer,
+};
+use tokio::time::Instant;
+
+use crate::{core::HealthRank, error::Certainty, history::Step, receipt::OwnerCopy};
+
+/// The facts of one attempt that never change.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Plan {
+    pub(crate) batch: BatchId,
+    pub(crate) shard: ShardId,
+    pub(crate) epoch: Epoch,
+    /// The index of the map by which the part is addressed.
+    pub(crate) meta_index: MetaIndex,
+    pub(crate) level: Level,
+    /// The number of nodes that shall keep a hint for an owner that is down.
+    pub(crate) hint_copies: usize,
+    pub(crate) deadline: Instant,
+    /// Whether an earlier attempt may have stored the part.
+    pub(crate) is_repeated: bool,
+}
+
+/// What the client knows at present. Asking changes nothing.
+pub(crate) trait ClusterView {
+    /// The nodes with a connection.
+    fn live(&self) -> Vec<NodeId>;
+    fn is_live(&self, node: NodeId) -> bool;
+    fn rank(&self, node: NodeId) -> HealthRank;
+    /// A shard's place in the newest map, or `None` if the shard is gone.
+    fn placement(&self, shard: ShardId) -> Option<Placement>;
+    /// How long a failure may wait for further refusals, to become definite.
+    fn grace(&self) -> Duration;
+    /// Whether it is time to give up the copies of a write with this deadline.
+    fn is_overdue(&self, deadline: Instant, now: Instant) -> bool;
+    /// Whether the client is closed.
+    fn is_closed(&self) -> bool;
+}
+
+/// The owners of a shard in one map.
+#[derive(Clone, Debug)]
+pub(crate) struct Placement {
+    pub(crate) epoch: Epoch,
+    pub(crate) meta_index: MetaIndex,
+    pub(crate) owners: Vec<NodeId>,
+}
+
+/// Something that has happened to a quorum write.
+#[derive(Clone, Debug)]
+pub(crate) enum Event {
+    /// A [`Request`] has ended, with a result for everything in it.
+    Answered {
+        node: NodeId,
+        copy: Option<(usize, Result<Stored, Failure>)>,
+        hints: Vec<(usize, HintOutcome)>,
+    },
+    /// An [`Action::Mark`] has ended. `holder` is the node that keeps the mark, if any does.
+    Marked { replica: usize, holder: Option<NodeId> },
+    /// The level is reached, and the client needs the part's budget back or is closing. The
+    /// requests that carry copies were dropped, and get no answer.
+    Released,
+    /// The time that the write has asked for has come.
+    Timeout,
+}
+
+/// Something to do for a quorum write.
+#[derive(Clone, Debug)]
+pub(crate) enum Action {
+    /// Send a request, and report [`Event::Answered`].
+    Send(Request),
+    /// Ask these nodes in turn to keep a repair mark, and report [`Event::Marked`].
+    Mark { replica: usize, holders: Vec<NodeId> },
+    /// Override the circuit breaker of an owner on standby, whose copy is sent next.
+    Insist { replica: usize },
+    /// Note a step of a copy.
+    Record { replica: usize, step: Step },
+    /// Note that a delivery to the owner has failed.
+    Failed { replica: usize, failure: Failure },
+    /// Note that a copy was refused for good.
+    Refused { replica: usize, failure: Failure },
+    /// Count a copy as given up. `is_loss` means that the application may not know of it.
+    GaveUp { replica: usize, is_loss: bool },
+    /// Answer the caller. The level is reached unless there is a `miss`.
+    Reply { copies: Vec<OwnerCopy>, miss: Option<Miss> },
+    /// Begin a new attempt with these owners, which answers the caller instead.
+    Redirect(Placement),
+    /// Release the part's budget. This is the last action.
+    Finish,
+}
+
+/// A request that takes the part to a node: as its own copy, as hints for other owners, or both.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    pub(crate) node: NodeId,
+    /// The node's replica, if it shall store its copy.
+    pub(crate) copy: Option<usize>,
+    /// The replicas for which the node shall keep a hint, and why each needs one.
+    pub(crate) hints: Vec<(usize, Code)>,
+    /// Whether these hints may be the only copies of an acknowledged write.
+    pub(crate) counts_hints: bool,
+    pub(crate) deadline: Instant,
+}
+
+/// An owner's acknowledgement of its copy.
+#[derive(Clone, Copy, Debug, Hash)]
+pub(crate) struct Stored {
+    pub(crate) sequence: Sequence,
+    /// Whether the owner has not synced the copy yet.
+    pub(crate) buffered: bool,
+}
+
+/// Why a copy, or the whole part, was not acknowledged.
+#[derive(Clone, Debug, Hash)]
+pub(crate) struct Failure {
+    pub(crate) code: Code,
+    pub(crate) may_be_stored: bool,
+    pub(crate) retry_after: Duration,
+    /// The index of the node's map, or 0 if the failure does not depend on a map.
+    pub(crate) index: MetaIndex,
+    pub(crate) cause: Cause,
+}
+
+/// The facts from which the message of a [`Failure`] is made.
+#[derive(Clone, Debug, Hash)]
+pub(crate) enum Cause {
+    /// This owner has answered its copy with an error.
+    Answer(NodeId),
+    /// A request has failed as a whole, with this text.
+    Request(String),
+    /// This owner has no connection.
+    Down(NodeId),
+    /// No node will keep a hint of the part.
+    HintRefused,
+    /// Nothing was sent, because so many owners are down.
+    TooFewUp { down: usize },
+    /// Only so many owners have stored the part in time.
+    TooFewAnswers { stored: usize },
+    /// All copies have ended short of the level, and none has failed.
+    Unknown,
+}
+
+/// A node's answer to a hint.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum HintOutcome {
+    /// The hint is durable, at this position of the node's queue.
+    Kept(Sequence),
+    NoSpace,
+    /// The node has refused the part itself, by its map with this index.
+    Refused(Code, MetaIndex),
+    Failed {
+        may_be_stored: bool,
+    },
+}
+
+/// Why a part has not reached its level.
+#[derive(Clone, Debug)]
+pub(crate) struct Miss {
+    pub(crate) failure: Failure,
+    pub(crate) certainty: Certainty,
+    /// Set if no node has the part or ever will, because its shard or group has changed. The value
+    /// is the map index of that change.
+    pub(crate) moved: Option<MetaIndex>,
+    /// Whether full hint queues have kept the part from the level `any`.
+    pub(crate) are_queues_full: bool,
+}
+
+impl Failure {
+    /// A failure that has stored nothing.
+    pub(crate) const fn new(code: Code, cause: Cause) -> Self {
+        Self { code, may_be_stored: false, retry_after: Duration::ZERO, index: MetaIndex(0), cause }
+    }
+
+    /// Reads an owner's answer to its copy. `index` is the index of the owner's map.
+    pub(crate) fn check(node: NodeId, answer: Answer, index: MetaIndex) -> Result<Sequence, Self> {
+        let Some(code) = answer.error else { return Ok(answer.sequence) };
+        Err(Self {
+            code,
+            may_be_stored: may_be_on_disk(code),
+            retry_after: Duration::from_millis(answer.retry_after_ms.into()),
+            index,
+            cause: Cause::Answer(node),
+        })
+    }
+
+    /// Whether the owner has stored nothing, and may take the copy a little later.
+    pub(crate) const fn is_busy(&self) -> bool {
+        !self.may_be_stored && matches!(self.code.class(), Class::Retry | Class::RefreshMeta)
+    }
+
+    /// Whether the owner has stopped taking writes, because its disk is unhealthy.
+    pub(crate) const fn is_withdrawal(&self) -> bool {
+        !self.may_be_stored && matches!(self.code, Code::Io)
+    }
+}
+
+impl HintOutcome {
+    /// Reads a node's answer to a hint. `index` is the index of the node's map.
+    pub(crate) const fn of(answer: Answer, index: MetaIndex) -> Self {
+        match answer.error {
+            None => Self::Kept(answer.sequence),
+            Some(Code::QueueFull | Code::DiskFull | Code::TooLarge) => Self::NoSpace,
+            Some(
+                code @ (Code::ShardGone
+                | Code::SeriesLimit
+                | Code::OutOfGroup
+                | Code::GroupClosing
+                | Code::ClockSkew),
+            ) => Self::Refused(code, index),
+            Some(code) => Self::Failed { may_be_stored: may_be_on_disk(code) },
+        }
+    }
+}
+
+/// After a failed sync the record may still be on disk, and an unknown code from a newer node may
+/// mean anything.
+const fn may_be_on_disk(code: Code) -> bool {
+    matches!(code, Code::Io | Code::Internal | Code::Unknown(_))
+}
