@@ -24,6 +24,7 @@ mod blocked;
 mod converged;
 mod explanation;
 mod lines;
+mod pending;
 mod query;
 mod row;
 mod setup;
@@ -45,7 +46,6 @@ use quorate_protocol::{code::Class, id::ShardId, text::counted};
 #[doc(inline)]
 pub use quorate_transport::translation::TranslationError;
 
-pub(crate) use self::query::MAX_QUERY_BYTES;
 pub use self::{
     advice::Advice,
     blocked::Blocked,
@@ -63,6 +63,7 @@ use self::{
     blocked::{CLIENT_CLOSED, write_facts},
     explanation::write_advice,
 };
+pub(crate) use self::{pending::PendingRows, query::MAX_QUERY_BYTES};
 pub use crate::certainty::Certainty;
 
 /// Why a call failed. Writes have errors of their own, which convert into this one. `{}` prints
@@ -455,16 +456,8 @@ mod tests {
         let code = Code::Busy;
         let certainty = Certainty::Definite;
         let failed = vec![FailedRows::new(rows, None, code, certainty, Explanation::default())];
-        let receipt = Box::new(Receipt {
-            version: Version(7),
-            meta_index: MetaIndex(1),
-            level: Level::Quorum,
-            parts: Vec::new(),
-            dropped: None,
-            history: None,
-            follows_partial_write: false,
-        });
-        let error = WriteError { receipt, failed };
+        let receipt = Receipt::unsent(Version(7), MetaIndex(1), Level::Quorum);
+        let error = PendingRows::all(None).into_error(receipt, failed);
         let facts = "nothing was written: 20000 rows failed; busy";
         assert_eq!(error.to_string(), facts);
         assert_eq!(format!("{error:?}"), format!("{facts}; help: try again in a moment"));

@@ -95,6 +95,7 @@ pub mod read;
 mod receipt;
 #[cfg(feature = "recorder")]
 pub mod recorder;
+mod shard_versions;
 #[doc(hidden)]
 pub mod spans;
 pub mod spool;

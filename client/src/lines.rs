@@ -80,7 +80,7 @@ pub(crate) async fn write_lines(
     let mut batch = Batch::new();
     let line::Outcome { lines, errors: rejected, .. } = line::parse_into(&mut batch, text, read);
     metrics::counter!("quorate_client_rejected_lines_total").increment(rejected.len() as u64);
-    match write(core, database, &batch, None, &options.write, WhenBudgetFull::Wait).await {
+    match write(core, database, &batch, &options.write, WhenBudgetFull::Wait).await {
         Ok(receipt) => Ok(LinesReceipt { receipt, lines, rejected }),
         Err(write) => Err(LinesError { write, batch: Box::new(batch), lines, rejected }),
     }

@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 
 use self::copy_progress::CopyTracker;
-use crate::{core::versions::ResendVersions, history::WriteHistory};
+use crate::history::WriteHistory;
 
 /// Where one owner's copy of one part is, as far as the client knew when it returned the receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,10 +96,6 @@ pub struct PartReceipt {
     pub copies: Vec<OwnerCopy>,
     /// Tracks the progress of the copies after the receipt was returned.
     pub(crate) tracker: CopyTracker,
-    /// The versions with which `Client::resend` must send the failed rows, for when
-    /// `Receipt::version` alone is not enough, as when the shards need different versions. This is
-    /// set only in the first part of a failed write.
-    pub(crate) resend: Option<Box<ResendVersions>>,
 }
 
 /// Points that the client left out because they were already past their policy's retention.
@@ -153,22 +149,12 @@ pub struct Receipt {
     pub dropped: Option<Dropped>,
     /// The step-by-step log of the write, if `WriteOptions::history_bytes` asked for it.
     pub history: Option<WriteHistory>,
-    /// Whether this receipt is for a resend of failed rows, and an earlier attempt already brought
-    /// other rows of the same write to their consistency level.
-    #[doc(hidden)]
-    pub follows_partial_write: bool,
 }
 
 impl Receipt {
-    /// The highest version that the write has in any shard. If the write failed before it had any
-    /// part, this is just `version`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn highest_version(&self) -> Version {
-        match self.parts.first().and_then(|first| first.resend.as_deref()) {
-            Some(ResendVersions::AtOnce(versions)) => versions.highest,
-            _ => self.version,
-        }
+    /// The receipt of a write of which nothing was sent.
+    pub(crate) const fn unsent(version: Version, meta_index: MetaIndex, level: Level) -> Self {
+        Self { version, meta_index, level, parts: Vec::new(), dropped: None, history: None }
     }
 
     /// The number of rows that reached the level.
@@ -251,7 +237,6 @@ mod tests {
             reached,
             copies: vec![stored(1), stored(2), OwnerCopy { owner: NodeId(3), state: hinted }],
             tracker: ProgressPublisher::new(3).tracker(0, 0),
-            resend: None,
         };
         let mut receipt = Receipt {
             version: Version(7),
@@ -260,7 +245,6 @@ mod tests {
             parts: vec![part(true), part(true)],
             dropped: None,
             history: None,
-            follows_partial_write: false,
         };
 
         let line = "20 rows in 2 parts at quorum: 4 stored, 2 hinted";

@@ -432,13 +432,7 @@ impl SharedWriterState {
         for (point, done, share) in new_points {
             let (measurement, row) = points.batch.push_row(point);
             let row = RowId { measurement: measurement as u32, row };
-            points.pushes.push(PendingPush {
-                row,
-                time: point.time(),
-                done,
-                share,
-                is_doubtful: false,
-            });
+            points.pushes.push(PendingPush { row, time: point.time(), done, share });
         }
         state.filled(key, self.config.max_rows);
         let jobs = state.send(self, key);

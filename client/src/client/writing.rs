@@ -55,7 +55,7 @@ impl Client {
         batch: &Batch,
         options: &WriteOptions,
     ) -> Result<Receipt, WriteError> {
-        write::write(&self.core, database, batch, None, options, WhenBudgetFull::Wait).await
+        write::write(&self.core, database, batch, options, WhenBudgetFull::Wait).await
     }
 
     /// The default write options of this client.
@@ -81,7 +81,7 @@ impl Client {
         batch: &Batch,
         options: &WriteOptions,
     ) -> Result<Receipt, WriteError> {
-        write::write(&self.core, database, batch, None, options, WhenBudgetFull::Refuse).await
+        write::write(&self.core, database, batch, options, WhenBudgetFull::Refuse).await
     }
 
     /// Writes the valid lines of a text in line protocol, and reports the invalid ones with line,

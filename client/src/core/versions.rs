@@ -26,7 +26,6 @@ mod leaps;
 mod order;
 mod reading;
 mod renewal;
-mod resends;
 
 use std::{
     ops::RangeInclusive,
@@ -45,13 +44,9 @@ use quorate_protocol::{
 use quorate_transport::{connection::Connection, env::Clock};
 use tokio::time::Instant;
 
-pub(crate) use self::{
-    order::ShardVersions,
-    renewal::VersionRenewal,
-    resends::{ResendVersionTable, ResendVersions},
-};
+pub(crate) use self::renewal::VersionRenewal;
 use self::{order::WriteOrder, reading::ClusterTimeReading};
-use crate::error::WriteError;
+use crate::{error::FailedRows, shard_versions::ResendVersions};
 
 /// How far a version may be ahead of the clock, in ns, without the write telling its owners so.
 /// Telling them can force later writes to be sent again with a higher version. Within this limit,
@@ -75,7 +70,6 @@ pub(crate) struct VersionAssigner {
     /// Whether a write has failed because its version was far ahead of the wall clock, since the
     /// client last asked a node for the cluster's time.
     was_refused: AtomicBool,
-    pub(crate) resends: ResendVersionTable,
 }
 
 /// A write's position in the order of its client's writes. The ticket lives from the start of the
@@ -126,51 +120,62 @@ impl WriteOrderTicket {
         self.versions.order.locked().settle(self.number, shard, earlier, limit)
     }
 
-    /// Makes this write's version final in a shard, and returns it. This is for rows that will be
-    /// sent later, from a spool on disk or by `Client::resend`. Pass `None` if their shard is not
-    /// known.
-    pub(crate) fn hand_over(&self, shard: Option<ShardId>) -> Version {
-        self.versions.order.locked().finish(self.number, shard)
-    }
-
     /// Records that a deletion covers some of the failed rows, but that it is unknown which.
     pub(crate) fn note_covered_rows(&self) {
         self.has_covered_rows.store(true, Ordering::Relaxed);
     }
 
-    /// Whether some failed rows may be covered by a deletion that the error does not report. A
-    /// higher version could bring such a row back.
-    pub(crate) fn has_covered_rows(&self) -> bool {
-        self.has_covered_rows.load(Ordering::Relaxed)
-    }
-
-    /// Returns the version for resending the failed rows. `None` means that they keep the version
-    /// of the first attempt. Rows that a deletion covers must keep it, because a higher version
-    /// would bring them back.
-    pub(crate) fn version_for_resend(&self, error: &WriteError) -> Option<Version> {
-        let retryable = error.failed.iter().filter(|failed| failed.code.class() != Class::Never);
-        let lowest = retryable.map(|failed| self.hand_over(failed.shard)).min();
-        lowest.filter(|_| may_rise(error) && !self.has_covered_rows())
-    }
-
-    /// Returns a version for each shard with which to resend the failed rows, or `None` if the
-    /// single version in the receipt is enough.
+    /// Decides the versions of rows that will be sent later, from a spool on disk or by the
+    /// application, and makes them final in the rows' `shards`. A shard of `None` is not known.
     ///
-    /// A single version is not enough if this write's version was raised in only some shards. It is
-    /// also not enough if a deletion may cover some rows, because the receipt then keeps the
-    /// version of the first attempt. In both cases the resend could lose against earlier writes
-    /// whose versions were raised.
-    pub(crate) fn versions_for_resend(&self, error: &WriteError) -> Option<ResendVersions> {
-        let order = self.versions.order.locked();
-        if self.has_covered_rows() {
-            return order.versions(self.number).map(ResendVersions::IfUncovered);
+    /// The rows get the version to which the write was raised, because earlier writes of this
+    /// client may have been raised above the version with which it was `sent`. But if a deletion
+    /// covers any of the rows, or may cover them, all keep the version that was sent, because a
+    /// higher one would bring them back.
+    pub(crate) fn hand_over(
+        &self,
+        sent: Version,
+        shards: impl IntoIterator<Item = Option<ShardId>>,
+        has_deleted_rows: bool,
+    ) -> HandedOverVersions {
+        let mut order = self.versions.order.locked();
+        let raised = shards.into_iter().map(|shard| order.finish(self.number, shard)).min();
+        // A correction of the clock may have replaced the version with a lower one.
+        let sent = sent.min(order.version(self.number, None));
+
+        if self.has_covered_rows.load(Ordering::Relaxed) {
+            let by_shard = order.versions(self.number).map(ResendVersions::IfUncovered);
+            return HandedOverVersions { lowest: sent, by_shard };
         }
-        order.split(self.number).filter(|_| may_rise(error)).map(ResendVersions::AtOnce)
+        if has_deleted_rows {
+            return HandedOverVersions { lowest: sent, by_shard: None };
+        }
+
+        let by_shard = order.split(self.number).map(ResendVersions::AtOnce);
+        HandedOverVersions { lowest: raised.unwrap_or(sent), by_shard }
+    }
+
+    /// [Hands over](Self::hand_over) the failed rows of an attempt. The version of rows that are
+    /// refused permanently does not become final, unless they lie in one of the shards `also`.
+    pub(crate) fn hand_over_failed(
+        &self,
+        sent: Version,
+        failed: &[FailedRows],
+        also: impl IntoIterator<Item = ShardId>,
+    ) -> HandedOverVersions {
+        let retryable = failed.iter().filter(|failed| failed.code.class() != Class::Never);
+        let shards = retryable.map(|failed| failed.shard).chain(also.into_iter().map(Some));
+        let has_deleted_rows = failed.iter().any(|failed| failed.code == Code::Deleted);
+        self.hand_over(sent, shards, has_deleted_rows)
     }
 }
 
-fn may_rise(error: &WriteError) -> bool {
-    error.failed.iter().all(|failed| failed.code != Code::Deleted)
+/// The versions with which the rows of a failed write are sent later.
+pub(crate) struct HandedOverVersions {
+    /// The version for a spool's record, a push or a receipt, which can hold only one.
+    pub(crate) lowest: Version,
+    /// The versions for a resend, if `lowest` could lose against earlier writes that were raised.
+    pub(crate) by_shard: Option<ResendVersions>,
 }
 
 impl Drop for WriteOrderTicket {
@@ -189,7 +194,6 @@ impl VersionAssigner {
             reading: Mutex::new(None),
             floor_origin: AtomicU64::new(0),
             was_refused: AtomicBool::new(false),
-            resends: ResendVersionTable::default(),
         }
     }
 

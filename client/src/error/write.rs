@@ -5,14 +5,21 @@
 
 use std::fmt;
 
-use quorate_protocol::{code::Code, consistency::Level, id::ShardId, text::counted};
+use quorate_protocol::{
+    code::Code,
+    consistency::Level,
+    id::{ShardId, Version},
+    text::counted,
+};
 
 use super::{
     advice::{self, Advice, distinct},
     blocked::{Blocked, may_be_stored, write_facts},
     explanation::{Explanation, write_advice},
 };
-use crate::{certainty::Certainty, history::WriteHistory, receipt::Receipt};
+use crate::{
+    certainty::Certainty, history::WriteHistory, receipt::Receipt, shard_versions::ResendVersions,
+};
 
 /// The most reasons that the message of a write names.
 const MAX_SHOWN_REASONS: usize = 3;
@@ -140,14 +147,17 @@ pub struct WriteError {
     pub receipt: Box<Receipt>,
     /// The rows that failed.
     pub failed: Vec<FailedRows>,
+    /// The versions of the failed rows, if the one version of the receipt is not enough.
+    pub(super) versions: Option<Box<ResendVersions>>,
+    /// Whether an earlier attempt has brought other rows of the write to their level.
+    pub(super) follows_partial_write: bool,
 }
 
 impl WriteError {
     /// How much of the write failed.
     #[must_use]
     pub fn kind(&self) -> WriteErrorKind {
-        let receipt = &self.receipt;
-        if receipt.follows_partial_write || receipt.parts.iter().any(|part| part.reached) {
+        if self.follows_partial_write || self.receipt.parts.iter().any(|part| part.reached) {
             WriteErrorKind::Partial
         } else if self.failed.iter().all(|rows| rows.certainty == Certainty::Definite) {
             WriteErrorKind::Definite
@@ -161,6 +171,16 @@ impl WriteError {
     /// [`Client::resend`]: crate::Client::resend
     pub fn rows(&self) -> impl Iterator<Item = RowId> {
         self.failed.iter().flat_map(|failed| failed.rows.iter().copied())
+    }
+
+    /// The highest version that the write has in any shard.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn highest_version(&self) -> Version {
+        match self.versions.as_deref() {
+            Some(ResendVersions::AtOnce(versions)) => versions.highest,
+            _ => self.receipt.version,
+        }
     }
 
     /// The step-by-step log of the write, if `WriteOptions::history_bytes` asked for it.

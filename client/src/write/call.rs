@@ -38,7 +38,7 @@ use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
     core::{ClientCore, cluster, field_claims::FieldTypeClaim, versions::WriteOrderTicket},
-    error::{Advice, Certainty, Error, Explanation, FailedRows, RowId, WriteError},
+    error::{Advice, Certainty, Error, Explanation, FailedRows, PendingRows, RowId, WriteError},
     history::{HistoryRecorder, Step},
     receipt::{Dropped, Receipt},
 };
@@ -52,50 +52,44 @@ pub(crate) enum WhenBudgetFull {
     Refuse,
 }
 
-/// Writes a batch, or only the selected rows. The write gets its version here.
+/// Writes a batch. The write gets its version here.
 pub(crate) async fn write(
     core: &Arc<ClientCore>,
     database: &str,
     batch: &Batch,
-    only: Option<&RowSelection>,
     options: &WriteOptions,
     when_full: WhenBudgetFull,
 ) -> Result<Receipt, WriteError> {
-    WriteCoordinator::new(core, database, batch, only, options, when_full)
-        .reported(database, only, options)
+    let pending = PendingRows::all(options.version);
+    WriteCoordinator::new(core, database, batch, pending, options, when_full)
+        .reported(database, options)
         .await
 }
 
-/// The error of a write that was dropped because its client was closed.
+/// The error of an attempt that was dropped because its client was closed.
 pub(crate) fn interrupted(
     core: &ClientCore,
     batch: &Batch,
-    only: Option<&RowSelection>,
+    mut pending: PendingRows,
     options: &WriteOptions,
     certainty: Certainty,
 ) -> WriteError {
-    let rows = only.map_or_else(|| all_rows(batch), row_ids);
+    let rows = pending.rows.take().unwrap_or_else(|| all_rows(batch));
     let (code, why) = core.closed().into_reason();
-    let receipt = Receipt {
-        version: options.version.unwrap_or(Version(0)),
-        meta_index: MetaIndex(0),
-        level: options.consistency,
-        parts: Vec::new(),
-        dropped: None,
-        history: None,
-        follows_partial_write: false,
-    };
-    let failed = vec![FailedRows::new(rows, None, code, certainty, why)];
-    WriteError { receipt: Box::new(receipt), failed }
+    let version = pending.version.unwrap_or(Version(0));
+    let receipt = Receipt::unsent(version, MetaIndex(0), options.consistency);
+    pending.into_error(receipt, vec![FailedRows::new(rows, None, code, certainty, why)])
 }
 
-fn count_rows(batch: &Batch, only: Option<&RowSelection>) -> usize {
-    only.map_or_else(|| batch.rows(), |only| only.iter().map(Vec::len).sum())
+fn count_rows(batch: &Batch, pending: &PendingRows) -> usize {
+    pending.rows.as_ref().map_or_else(|| batch.rows(), Vec::len)
 }
 
 pub(super) struct WriteCoordinator<'a> {
     pub(super) core: &'a Arc<ClientCore>,
     pub(super) batch: &'a Batch,
+    /// The rows of the next attempt, and what earlier attempts have left of them.
+    pub(super) pending: PendingRows,
     /// The consistency level and the deadline of the current attempt.
     pub(super) requirements: WriteRequirements,
     pub(super) retries: WriteRetries,
@@ -131,7 +125,7 @@ impl<'a> WriteCoordinator<'a> {
         core: &'a Arc<ClientCore>,
         database: &str,
         batch: &'a Batch,
-        only: Option<&RowSelection>,
+        pending: PendingRows,
         options: &WriteOptions,
         when_full: WhenBudgetFull,
     ) -> Self {
@@ -153,18 +147,19 @@ impl<'a> WriteCoordinator<'a> {
             when_full,
             create: None,
             started,
-            version: options.version.unwrap_or(Version(0)),
-            is_version_fixed: options.version.is_some(),
+            version: pending.version.unwrap_or(Version(0)),
+            is_version_fixed: pending.version.is_some(),
             latest_time: core.env.clock.wall_ns(),
-            ticket: options.version.is_none().then(|| Arc::new(core.versions.begin())),
+            ticket: pending.version.is_none().then(|| Arc::new(core.versions.begin())),
             ends_ticket: true,
             dropped_fields: DroppedNames::default(),
             convert_integers: options.convert_integers,
             claim: None,
             recorder: HistoryRecorder::new(options.history_bytes, database, level, || {
-                (count_rows(batch, only), core.topology.map())
+                (count_rows(batch, &pending), core.topology.map())
             }),
             outcomes: WriteOutcomes::default(),
+            pending,
         }
     }
 
@@ -172,41 +167,31 @@ impl<'a> WriteCoordinator<'a> {
     pub(super) async fn reported(
         self,
         database: &str,
-        only: Option<&RowSelection>,
         options: &WriteOptions,
     ) -> Result<Receipt, WriteError> {
-        let telemetry =
-            WriteTelemetry::begin(database, count_rows(self.batch, only), options.consistency);
-        let run = self.run(database, options.retention_policy.as_deref(), only);
+        let telemetry = WriteTelemetry::begin(
+            database,
+            count_rows(self.batch, &self.pending),
+            options.consistency,
+        );
+        let run = self.run(database, options.retention_policy.as_deref());
         let result = run.instrument(telemetry.span.clone()).await;
         telemetry.end(&result);
         result
     }
 
-    async fn run(
-        mut self,
-        database: &str,
-        policy: Option<&str>,
-        only: Option<&RowSelection>,
-    ) -> Result<Receipt, WriteError> {
-        let mut index = self.attempt(database, policy, only).await;
-        while let Some(rows) = self.wait_for_retry().await {
-            index = self.attempt(database, policy, Some(&rows)).await;
-        }
+    async fn run(mut self, database: &str, policy: Option<&str>) -> Result<Receipt, WriteError> {
+        let index = loop {
+            let only = self.pending.rows.take().map(|rows| selection(self.batch, rows.iter()));
+            let index = self.attempt(database, policy, only.as_ref()).await;
+            if !self.wait_for_retry().await {
+                break index;
+            }
+        };
+
         let ticket = self.ticket.as_deref().filter(|_| self.ends_ticket);
-        let resends = &self.core.versions.resends;
-        let mut result = self.outcomes.finish(
-            self.version,
-            ticket,
-            resends,
-            index,
-            self.requirements.level,
-            &self.recorder,
-        );
-        if let Err(error) = &mut result {
-            self.retries.doubt(&mut error.failed);
-        }
-        result
+        let level = self.requirements.level;
+        self.outcomes.finish(self.version, ticket, self.pending, index, level, &self.recorder)
     }
 
     /// Sends all rows, or the selected rows, and waits for their results. Returns the index of the

@@ -122,7 +122,7 @@ impl WriteCoordinator<'_> {
 
         // The other fields of these rows are already stored, so a later failure must not be
         // reported as definite.
-        self.retries.possibly_stored.extend(again.iter().copied());
+        self.pending.note_stored(&again);
         again
     }
 

@@ -24,7 +24,7 @@ use super::{
     route::{RowSelection, ShardRows},
     rows::{narrow, row_ids, split},
 };
-use crate::{core::versions::ResendVersions, error::Explanation};
+use crate::{error::Explanation, shard_versions::ResendVersions};
 
 /// The bytes of budget charged for a part's task, and for each of its requests. Without this
 /// charge, small parts would use several times their budgeted memory.
@@ -53,7 +53,7 @@ impl WriteCoordinator<'_> {
         for shard in shards {
             let mut version = self.version;
             let mut requirements = self.requirements;
-            match &self.outcomes.resend {
+            match &self.pending.by_shard {
                 Some(ResendVersions::AtOnce(all)) => version = all.of(Some(shard.shard)),
                 Some(ResendVersions::IfUncovered(all)) => {
                     requirements.least_version = all.of(Some(shard.shard));

@@ -15,8 +15,8 @@ use super::{
     rows::row_ids,
 };
 use crate::{
-    core::versions::{ResendVersionTable, ResendVersions, WriteOrderTicket},
-    error::{Certainty, Explanation, FailedRows, RowId, WriteError},
+    core::versions::WriteOrderTicket,
+    error::{Certainty, Explanation, FailedRows, PendingRows, RowId, WriteError},
     history::{HistoryRecorder, Step},
     receipt::{Dropped, PartReceipt, Receipt},
 };
@@ -64,10 +64,6 @@ pub(super) struct WriteOutcomes {
     pub(super) dropped: Option<Dropped>,
     /// The highest version with which a part has reached the level.
     highest: Option<Version>,
-    /// The versions that a resend needs, if the single version of the receipt is not enough.
-    pub(super) resend: Option<ResendVersions>,
-    /// Whether this is a resend of a write whose other rows have already reached the level.
-    pub(super) follows_partial_write: bool,
     /// An explanation to add to a timeout, if the write needs so many new shard groups that they
     /// are the likely cause.
     pub(super) many_groups: Option<Explanation>,
@@ -166,21 +162,18 @@ impl WriteOutcomes {
         self,
         version: Version,
         ticket: Option<&WriteOrderTicket>,
-        resends: &ResendVersionTable,
+        mut pending: PendingRows,
         meta_index: MetaIndex,
         level: Level,
         recorder: &HistoryRecorder,
     ) -> Result<Receipt, WriteError> {
-        let Self {
-            parts: ended,
-            mut failed,
-            dropped,
-            highest,
-            resend,
-            many_groups,
-            follows_partial_write,
-            ..
-        } = self;
+        let Self { parts: mut ended, refused, mut failed, dropped, highest, many_groups, .. } =
+            self;
+
+        // A write that no longer has its batch cannot divide its refused parts. They fail whole,
+        // and the caller may resend their valid rows.
+        let undivided: Vec<ShardId> = refused.iter().map(|(part, ..)| part.shard).collect();
+        ended.extend(refused.into_iter().map(|(part, rows, _)| (part, Some(rows))));
 
         let mut parts = Vec::with_capacity(ended.len());
         for (part, why) in ended {
@@ -203,20 +196,16 @@ impl WriteOutcomes {
 
         recorder.add(|| Step::Returned { reached: failed.is_empty() });
         let history = recorder.history();
-        let receipt =
-            Receipt { version, meta_index, level, parts, dropped, history, follows_partial_write };
+        let mut receipt = Receipt { version, meta_index, level, parts, dropped, history };
         if failed.is_empty() {
             return Ok(Receipt { version: highest.unwrap_or(version), ..receipt });
         }
 
-        let mut error = WriteError { receipt: Box::new(receipt), failed };
-        let raised = ticket.and_then(|ticket| ticket.version_for_resend(&error));
-        error.receipt.version = raised.unwrap_or(version);
-        if let Some(resend) =
-            ticket.and_then(|ticket| ticket.versions_for_resend(&error)).or(resend)
-        {
-            resends.keep(&mut error.receipt, resend);
+        if let Some(ticket) = ticket {
+            let versions = ticket.hand_over_failed(version, &failed, undivided);
+            receipt.version = versions.lowest;
+            pending.by_shard = versions.by_shard;
         }
-        Err(error)
+        Err(pending.into_error(receipt, failed))
     }
 }

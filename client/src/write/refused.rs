@@ -195,7 +195,7 @@ impl WriteCoordinator<'_> {
         places: &[Vec<SeriesHashAndTime>],
     ) {
         let place = |row: &RowId| places[row.measurement as usize][row.row as usize];
-        self.retries.note_doubt(&failed);
+        self.pending.note_failure(&failed);
         let groups = refused.by_verdicts(mem::take(&mut failed.rows), place);
 
         let is_divided = groups.len() > 1;

@@ -9,9 +9,7 @@
 //!   series and time, and a node may have stored that one. Within a batch, the later row must win.
 //!   But both rows have the same version, so if they arrived separately, the larger value would win
 //!   instead.
-//! - A resend never reports a definite failure for rows that an earlier attempt may have stored. If
-//!   other rows of the write have already reached their level, its error still reports a partial
-//!   write.
+//! - The error of a resend describes all attempts together, as [`PendingRows`] ensures.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -24,7 +22,7 @@ use super::{WhenBudgetFull, WriteCoordinator, rows::with_duplicates, selection};
 use crate::{
     config::WriteOptions,
     core::ClientCore,
-    error::{Certainty, Explanation, FailedRows, RowId, WriteError, WriteErrorKind},
+    error::{Certainty, Explanation, FailedRows, PendingRows, RowId, WriteError},
     receipt::Receipt,
 };
 
@@ -37,48 +35,35 @@ pub(crate) async fn resend(
     failed: &WriteError,
     options: &WriteOptions,
 ) -> Result<Receipt, WriteError> {
-    let version = failed.receipt.version;
-    let follows_partial_write = failed.kind() == WriteErrorKind::Partial;
+    let mut pending = PendingRows::after(failed, &failed.failed);
     if let Some(strange) = failed.rows().find(|row| !has(batch, *row)) {
         let RowId { measurement, row } = strange;
         let why = Explanation::with_remedy(
             format!("row {row} of measurement {measurement} is not in this batch"),
             "resend the one that failed",
         );
-        let receipt = Receipt {
-            version,
-            meta_index: core.topology.map().index,
-            level: options.consistency,
-            parts: Vec::new(),
-            dropped: None,
-            history: None,
-            follows_partial_write,
-        };
-        let certainties = failed.failed.iter().map(|failure| failure.certainty);
-        let certainty = certainties.max().unwrap_or(Certainty::Definite);
-        let failed =
-            FailedRows::new(failed.rows().collect(), None, Code::Malformed, certainty, why);
-        return Err(WriteError { receipt: Box::new(receipt), failed: vec![failed] });
+        let index = core.topology.map().index;
+        let receipt = Receipt::unsent(failed.receipt.version, index, options.consistency);
+        let rows = failed.rows().collect();
+        let failed = FailedRows::new(rows, None, Code::Malformed, Certainty::Definite, why);
+        return Err(pending.into_error(receipt, vec![failed]));
     }
 
     let kept = stay_refused(batch, &failed.failed);
-    let rows: Vec<RowId> = failed.rows().filter(|row| !kept.contains(row)).collect();
-    let only = selection(batch, rows.iter());
-    let options = WriteOptions { version: Some(version), ..options.clone() };
+    if let Some(rows) = &mut pending.rows {
+        rows.retain(|row| !kept.contains(row));
+    }
     let mut coordinator =
-        WriteCoordinator::new(core, database, batch, Some(&only), &options, WhenBudgetFull::Wait);
-    coordinator.outcomes.resend = core.versions.resends.of(&failed.receipt);
-    coordinator.outcomes.follows_partial_write = follows_partial_write;
+        WriteCoordinator::new(core, database, batch, pending, options, WhenBudgetFull::Wait);
 
     for failure in &failed.failed {
-        coordinator.retries.note_doubt(failure);
         let rows: Vec<_> = failure.rows.iter().copied().filter(|row| kept.contains(row)).collect();
         if !rows.is_empty() {
             coordinator.outcomes.failed.push(FailedRows { rows, ..failure.clone() });
         }
     }
 
-    coordinator.reported(database, Some(&only), &options).await
+    coordinator.reported(database, options).await
 }
 
 /// Returns the rows that a resend must leave out. These are permanently refused rows that share

@@ -2,19 +2,19 @@
 //! `WriteOptions::retry_for` allows.
 //!
 //! Invariants: only rows with a retryable error are sent again, with the version of the first
-//! attempt. A row that an earlier attempt may have stored is never reported as definitely failed. A
-//! write without `retry_for` is retried only if the client's process was suspended during its
-//! attempt, and only within its original deadline. This module extends [`super::WriteCoordinator`].
+//! attempt. A write without `retry_for` is retried only if the client's process was suspended
+//! during its attempt, and only within its original deadline. This module extends
+//! [`super::WriteCoordinator`].
 
-use std::{collections::HashSet, mem, time::Duration};
+use std::{mem, time::Duration};
 
 use quorate_protocol::code::{Class, Code};
 use tokio::time::{Instant, sleep_until};
 
-use super::{WhenBudgetFull, WriteCoordinator, route::RowSelection, selection};
+use super::{WhenBudgetFull, WriteCoordinator};
 use crate::{
     config::{FOREVER, WriteOptions},
-    error::{Certainty, FailedRows, RowId},
+    error::FailedRows,
 };
 use quorate_transport::backoff::Backoff;
 
@@ -23,7 +23,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// The longest wait between two attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The retry state of a write: its time limits, and the rows that earlier attempts may have stored.
+/// The time limits of the attempts of a write.
 pub(super) struct WriteRetries {
     /// The timeout of one attempt.
     timeout: Duration,
@@ -33,8 +33,6 @@ pub(super) struct WriteRetries {
     /// The time at which the process last resumed from a suspension. It is read when an attempt
     /// starts, so that a suspension during the attempt can be detected.
     resumed: Option<Instant>,
-    /// Rows that an earlier attempt may have stored.
-    pub(super) possibly_stored: HashSet<RowId>,
 }
 
 impl WriteRetries {
@@ -42,13 +40,7 @@ impl WriteRetries {
         let until =
             (!options.retry_for.is_zero()).then(|| started + options.retry_for.min(FOREVER));
         let backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        Self {
-            timeout: options.timeout.min(FOREVER),
-            deadline: until,
-            backoff,
-            resumed,
-            possibly_stored: HashSet::new(),
-        }
+        Self { timeout: options.timeout.min(FOREVER), deadline: until, backoff, resumed }
     }
 
     /// The deadline of an attempt that starts at `now`.
@@ -56,46 +48,31 @@ impl WriteRetries {
         let own = now + self.timeout;
         self.deadline.map_or(own, |until| until.min(own))
     }
-
-    /// Remembers the rows of an indefinite failure before they are sent again, because they may
-    /// already be stored.
-    pub(super) fn note_doubt(&mut self, failed: &FailedRows) {
-        if failed.certainty == Certainty::Indefinite {
-            self.possibly_stored.extend(failed.rows.iter().copied());
-        }
-    }
-
-    /// Marks a failure as indefinite if an earlier attempt may have stored one of its rows.
-    pub(super) fn doubt(&self, failed: &mut [FailedRows]) {
-        if self.possibly_stored.is_empty() {
-            return;
-        }
-        for failed in failed {
-            if failed.rows.iter().any(|row| self.possibly_stored.contains(row)) {
-                failed.certainty = Certainty::Indefinite;
-            }
-        }
-    }
 }
 
 impl WriteCoordinator<'_> {
-    /// Waits for the backoff and returns the rows to retry. Returns `None` if no row is retryable
-    /// or no time is left.
-    pub(super) async fn wait_for_retry(&mut self) -> Option<RowSelection> {
+    /// Makes the retryable rows the pending ones, and waits for the backoff. Returns false if no
+    /// row is retryable or no time is left.
+    pub(super) async fn wait_for_retry(&mut self) -> bool {
         if !self.outcomes.has_failures() || self.core.cancel.is_cancelled() {
-            return None;
+            return false;
         }
+
         let resumed = self.core.pool.dialer().resumed();
         let was_paused = mem::replace(&mut self.retries.resumed, resumed) != resumed;
-        let until = self.retries.deadline.or(was_paused.then_some(self.requirements.deadline))?;
+        let until = self.retries.deadline.or(was_paused.then_some(self.requirements.deadline));
+        let Some(until) = until else { return false };
         let next = Instant::now() + self.retries.backoff.failed(&*self.core.env.entropy);
         if next >= until {
-            return None;
+            return false;
         }
-        let rows = self.take_failed();
-        if rows.is_empty() {
-            return None;
+
+        let retryable = self.take_retryable();
+        if retryable.iter().all(|failed| failed.rows.is_empty()) {
+            return false;
         }
+        self.pending.retry(&retryable);
+
         tokio::select! {
             biased;
             // If the client is closed, stop waiting. The next attempt then fails at once.
@@ -103,12 +80,12 @@ impl WriteCoordinator<'_> {
             () = sleep_until(next) => {}
         }
         self.requirements.deadline = self.retries.deadline(Instant::now()).min(until);
-        Some(selection(self.batch, rows.iter()))
+        true
     }
 
     /// Takes the retryable rows, and discards the receipts of their parts, which the next attempt
     /// replaces.
-    fn take_failed(&mut self) -> Vec<RowId> {
+    fn take_retryable(&mut self) -> Vec<FailedRows> {
         // `try_write` must fail at once if the client's memory budget is full, so do not retry the
         // rows that failed for that reason.
         let no_room = |failed: &FailedRows| {
@@ -127,9 +104,6 @@ impl WriteCoordinator<'_> {
                 failed => self.outcomes.parts.push((part, failed)),
             }
         }
-        for failed in again.iter() {
-            self.retries.note_doubt(failed);
-        }
-        again.into_iter().flat_map(|failed| failed.rows).collect()
+        again
     }
 }

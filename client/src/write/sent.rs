@@ -17,11 +17,8 @@ use tracing::Instrument;
 use super::{WhenBudgetFull, WriteCoordinator, outcomes::WriteOutcomes, report::WriteTelemetry};
 use crate::{
     config::WriteOptions,
-    core::{
-        ClientCore,
-        versions::{VersionAssigner, WriteOrderTicket},
-    },
-    error::WriteError,
+    core::{ClientCore, versions::WriteOrderTicket},
+    error::{PendingRows, WriteError},
     history::HistoryRecorder,
     receipt::Receipt,
 };
@@ -32,7 +29,7 @@ use crate::{
 pub struct Sent {
     version: Version,
     ticket: Option<Arc<WriteOrderTicket>>,
-    versions: Arc<VersionAssigner>,
+    pending: PendingRows,
     meta_index: MetaIndex,
     level: Level,
     recorder: HistoryRecorder,
@@ -49,14 +46,14 @@ pub(crate) async fn send(
 ) -> Sent {
     let level = options.consistency;
     let telemetry = WriteTelemetry::begin(database, batch.rows(), level);
+    let pending = PendingRows::all(options.version);
     let mut coordinator =
-        WriteCoordinator::new(core, database, batch, None, options, WhenBudgetFull::Wait);
+        WriteCoordinator::new(core, database, batch, pending, options, WhenBudgetFull::Wait);
     let start = coordinator.start(database, options.retention_policy.as_deref(), None);
     let started = start.instrument(telemetry.span.clone()).await;
     let meta_index = started.map_or_else(|| core.topology.map(), |(map, ..)| map).index;
-    let WriteCoordinator { version, ticket, recorder, outcomes, .. } = coordinator;
-    let versions = Arc::clone(&core.versions);
-    Sent { version, ticket, versions, meta_index, level, recorder, outcomes, telemetry }
+    let WriteCoordinator { version, ticket, pending, recorder, outcomes, .. } = coordinator;
+    Sent { version, ticket, pending, meta_index, level, recorder, outcomes, telemetry }
 }
 
 impl Sent {
@@ -83,22 +80,12 @@ impl Sent {
         for part in std::mem::take(&mut self.outcomes.covered) {
             self.outcomes.doubt(part, self.ticket.as_deref());
         }
-        let refused = std::mem::take(&mut self.outcomes.refused);
-        if let Some(ticket) = &self.ticket {
-            // Report this write's current version, which may be higher than the one that was sent.
-            // The caller may resend the valid rows of the refused parts. Those rows must then win
-            // over the client's earlier writes, whose versions may have been raised meanwhile.
-            let versions = refused.iter().map(|(part, ..)| ticket.hand_over(Some(part.shard)));
-            let raised = versions.min().filter(|_| !ticket.has_covered_rows());
-            self.version = raised.unwrap_or(self.version);
-        }
-        self.outcomes.give_up(refused.into_iter().map(|(part, rows, _)| (part, rows)).collect());
+
         let ticket = self.ticket.as_deref();
-        let resends = &self.versions.resends;
         let result = self.outcomes.finish(
             self.version,
             ticket,
-            resends,
+            self.pending,
             self.meta_index,
             self.level,
             &self.recorder,

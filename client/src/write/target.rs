@@ -11,12 +11,12 @@ use std::sync::{
 
 use quorate_protocol::{batch::Batch, code::Code, map::ClusterMap};
 
-use super::{WhenBudgetFull, WriteCoordinator, route::RowSelection};
+use super::{WhenBudgetFull, WriteCoordinator};
 use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
     core::{ClientCore, cluster, versions::WriteOrderTicket},
-    error::{Advice, Error, Explanation, WriteError},
+    error::{Advice, Error, Explanation, PendingRows, WriteError},
     receipt::Receipt,
 };
 
@@ -37,13 +37,13 @@ impl TargetDatabase {
         Self { core: Arc::clone(core), database, create, was_found: AtomicBool::new(false) }
     }
 
-    /// Writes a batch, or only the rows in `only`, with the version in `options`. `ticket` is the
-    /// batch's position among the client's writes, and allows the version to be raised later. It is
-    /// `None` for a batch from a spool.
+    /// Makes one attempt to write the pending rows of a batch. `ticket` is the batch's position
+    /// among the client's writes, and allows the version to be raised later. It is `None` for a
+    /// batch from a spool.
     pub(crate) async fn write(
         &self,
         batch: &Batch,
-        only: Option<&RowSelection>,
+        pending: PendingRows,
         options: &WriteOptions,
         ticket: Option<&Arc<WriteOrderTicket>>,
     ) -> Result<Receipt, WriteError> {
@@ -51,7 +51,7 @@ impl TargetDatabase {
             &self.core,
             &self.database,
             batch,
-            only,
+            pending,
             options,
             WhenBudgetFull::Wait,
         );
@@ -59,7 +59,7 @@ impl TargetDatabase {
         coordinator.create = create;
         coordinator.ticket = ticket.cloned();
         coordinator.ends_ticket = false;
-        let result = coordinator.reported(&self.database, only, options).await;
+        let result = coordinator.reported(&self.database, options).await;
         if create.is_some() && self.core.topology.map().database_named(&self.database).is_some() {
             self.was_found.store(true, Ordering::Relaxed);
         }

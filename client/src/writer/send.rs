@@ -2,13 +2,16 @@
 //!
 //! Invariants: every push gets its result, even if the write panics or its task is dropped. Retried
 //! rows keep the version of the first attempt, so an earlier value never wins over a later value.
-//! Rows that have a result are not sent again. A row that an earlier attempt may have stored is
-//! never reported as definitely failed. A writer with a spool uses `spooled` instead.
+//! Rows that have a result are not sent again. A writer with a spool uses `spooled` instead.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use quorate_memory::MutexExt;
-use quorate_protocol::{batch::Batch, code::Class, id::Version};
+use quorate_protocol::{
+    batch::Batch,
+    code::{Class, Code},
+    id::Version,
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, oneshot},
     time::{Instant, sleep_until},
@@ -20,9 +23,9 @@ use super::{
 use crate::{
     config::WriteOptions,
     core::versions::WriteOrderTicket,
-    error::{Certainty, FailedRows, RowId, WriteError},
+    error::{Certainty, FailedRows, PendingRows, RowId, WriteError},
     receipt::Receipt,
-    write::{interrupted, route::RowSelection, selection},
+    write::interrupted,
 };
 use quorate_transport::backoff::Backoff;
 
@@ -48,8 +51,6 @@ pub(super) struct PendingPush {
     pub(super) done: oneshot::Sender<Result<Pushed, PushError>>,
     /// The point's share of the budget.
     pub(super) share: OwnedSemaphorePermit,
-    /// Whether a failed attempt may have stored the point.
-    pub(super) is_doubtful: bool,
 }
 
 impl BatchedPoints {
@@ -121,24 +122,25 @@ async fn write(slot: &mut InFlightSlot, points: BatchedPoints) {
     };
 
     let mut backoff = Backoff::new(config.backoff, BACKOFF_MAX);
-    let mut only: Option<RowSelection> = None;
+    let mut pending = PendingRows::all(Some(version));
     WriterCounters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
     for attempts in 1.. {
         let left = until().saturating_duration_since(Instant::now());
-        let options = attempt_options(&shared, version, left);
-        let result = attempt(&shared, &batch, only.as_ref(), &options, &ticket).await;
+        let options = attempt_options(&shared, left);
+        let result = attempt(&shared, &batch, pending, &options, &ticket).await;
 
         let next = Instant::now() + backoff.failed(&*core.env.entropy);
         // Retry every error whose code is not permanent. Unlike `PushError::retryable`, this
         // includes the errors of a client that is closed, or whose certificate the cluster refuses.
-        let goes_on = |error: &PushError| error.code.class() != Class::Never;
+        let goes_on = |code: Code| code.class() != Class::Never;
         let mut failed = resolve(&shared, pushes, &result, version, goes_on);
-        if failed.is_empty() {
-            return;
-        }
+        let error = match result {
+            Err(error) if !failed.is_empty() => error,
+            _ => return,
+        };
 
         if attempts >= config.attempts || next >= until() || core.cancel.is_cancelled() {
-            let version = version_for_resend(&ticket, &result, version);
+            let version = ticket.hand_over_failed(version, &error.failed, []).lowest;
             for (_, error) in &mut failed {
                 error.version = Some(version);
             }
@@ -147,7 +149,7 @@ async fn write(slot: &mut InFlightSlot, points: BatchedPoints) {
 
         slot.unresolved_points = failed.len();
         pushes = failed.into_iter().map(|(push, _)| push).collect();
-        only = Some(selection(&batch, pushes.iter().map(|push| &push.row)));
+        pending = PendingRows::after(&error, error.failed.iter().filter(|rows| goes_on(rows.code)));
         let rows = pushes.len() as u64;
         WriterCounters::add(
             &shared.counters.retries,
@@ -163,11 +165,11 @@ async fn write(slot: &mut InFlightSlot, points: BatchedPoints) {
     }
 }
 
-/// One attempt to write a batch, or these rows of it. It ends at once when the client is closed.
+/// One attempt to write the pending rows of a batch. It ends at once when the client is closed.
 pub(super) async fn attempt(
     shared: &SharedWriterState,
     batch: &Batch,
-    only: Option<&RowSelection>,
+    pending: PendingRows,
     options: &WriteOptions,
     ticket: &Arc<WriteOrderTicket>,
 ) -> Result<Receipt, WriteError> {
@@ -175,44 +177,29 @@ pub(super) async fn attempt(
     // Nothing is sent if the client is closed already.
     let certainty =
         if core.cancel.is_cancelled() { Certainty::Definite } else { Certainty::Indefinite };
-    let write = shared.target.write(batch, only, options, Some(ticket));
+    let write = shared.target.write(batch, pending.clone(), options, Some(ticket));
     let result = core.cancel.run_until_cancelled(write).await;
-    result.unwrap_or_else(|| Err(interrupted(core, batch, only, options, certainty)))
-}
-
-/// Finalises the version of a batch that was sent with `version`, and returns the version to report
-/// for its failed points.
-pub(super) fn version_for_resend(
-    ticket: &WriteOrderTicket,
-    result: &Result<Receipt, WriteError>,
-    version: Version,
-) -> Version {
-    result.as_ref().err().and_then(|error| ticket.version_for_resend(error)).unwrap_or(version)
+    result.unwrap_or_else(|| Err(interrupted(core, batch, pending, options, certainty)))
 }
 
 /// The options for one attempt, when the time `left` remains for all attempts.
-pub(super) fn attempt_options(
-    shared: &SharedWriterState,
-    version: Version,
-    left: Duration,
-) -> WriteOptions {
+pub(super) fn attempt_options(shared: &SharedWriterState, left: Duration) -> WriteOptions {
     let options = &shared.config.options;
     WriteOptions {
         timeout: options.timeout.min(left),
         retry_for: Duration::ZERO,
-        version: Some(version),
         ..options.clone()
     }
 }
 
-/// Reports the result of one attempt to the tasks that pushed the points. A failed point for which
-/// `goes_on` returns true gets no result yet, and is returned so that it can be retried.
+/// Reports the result of one attempt to the tasks that pushed the points. A failed point for whose
+/// code `goes_on` is true gets no result yet, and is returned so that it can be retried.
 pub(super) fn resolve(
     shared: &SharedWriterState,
     pushes: Vec<PendingPush>,
     result: &Result<Receipt, WriteError>,
     version: Version,
-    goes_on: impl Fn(&PushError) -> bool,
+    goes_on: impl Fn(Code) -> bool,
 ) -> Vec<(PendingPush, PushError)> {
     let (receipt, failed) = match result {
         Ok(receipt) => (receipt, &[][..]),
@@ -224,14 +211,10 @@ pub(super) fn resolve(
     let mut refused = Vec::new();
     let mut written = 0;
     let mut dropped = 0;
-    for mut push in pushes {
+    for push in pushes {
         let outcome = match failed.remove(&push.row) {
-            Some(mut error) => {
-                push.is_doubtful |= error.certainty == Certainty::Indefinite;
-                if push.is_doubtful {
-                    error.certainty = Certainty::Indefinite;
-                }
-                let list = if goes_on(&error) { &mut left } else { &mut refused };
+            Some(error) => {
+                let list = if goes_on(error.code) { &mut left } else { &mut refused };
                 list.push((push, error));
                 continue;
             }

@@ -25,7 +25,7 @@ use super::{
     stats::WriterCounters,
 };
 use crate::{
-    error::{Certainty, Explanation},
+    error::{Certainty, Explanation, PendingRows},
     spool::{SpoolEntry, SpoolStore, is_permanent_refusal},
     write::{route::RowSelection, selection},
 };
@@ -56,18 +56,19 @@ impl ClusterStall {
 
 /// Writes these points, and spools those that do not reach their level in time.
 pub(super) async fn send(mut slot: InFlightSlot, points: BatchedPoints, store: Arc<SpoolStore>) {
-    let BatchedPoints { batch, mut pushes, ticket, begun, .. } = points;
+    let BatchedPoints { batch, pushes, ticket, begun, .. } = points;
     let version = ticket.send();
     let ticket = Arc::new(ticket);
     let shared = Arc::clone(&slot.shared);
-    let options = attempt_options(&shared, version, shared.config.options.timeout);
+    let options = attempt_options(&shared, shared.config.options.timeout);
     let policy = options.retention_policy.as_deref();
     WriterCounters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
 
     let core = &shared.core;
     let stall = &shared.stall;
     let attempt = async {
-        let result = attempt(&shared, &batch, None, &options, &ticket).await;
+        let pending = PendingRows::all(Some(version));
+        let result = attempt(&shared, &batch, pending, &options, &ticket).await;
         if result.is_ok() {
             stall.set(false);
         }
@@ -86,7 +87,7 @@ pub(super) async fn send(mut slot: InFlightSlot, points: BatchedPoints, store: A
         None => {
             stall.set(true);
             // The attempt in flight and the spool must give the points the same version.
-            let version = ticket.hand_over(slot.key.shard());
+            let version = ticket.hand_over(version, [slot.key.shard()], false).lowest;
             let (written, in_flight) = oneshot::channel();
             let entry = SpoolEntry::new(&batch, &rows_of(&batch, pushes.iter()), version, policy);
             let kept = store.keep(entry, ticket.number(), Some(in_flight)).await;
@@ -109,32 +110,39 @@ pub(super) async fn send(mut slot: InFlightSlot, points: BatchedPoints, store: A
                 return;
             }
 
+            // The spool has failed, but the cluster may still accept the points.
+            let mut result = attempt.await;
+
             // After a failed sync the record may still be on disk, and the next process would send
             // it.
-            let is_doubtful = kept.is_err_and(|why| why.code() == Code::Io);
-            for push in &mut pushes {
-                push.is_doubtful |= is_doubtful;
+            if let Err(error) = &mut result
+                && kept.is_err_and(|why| why.code() == Code::Io)
+            {
+                for failed in &mut error.failed {
+                    failed.certainty = Certainty::Indefinite;
+                }
             }
-            // The spool has failed, but the cluster may still accept the points.
-            attempt.await
+            result
         }
     };
 
     let failed = resolve(&shared, pushes, &result, version, |_| true);
     slot.unresolved_points = failed.len();
-    let (refused, failed): (Vec<_>, Vec<_>) =
-        failed.into_iter().partition(|(_, error)| is_permanent_refusal(error.code, &shared.target));
+    let mut waiting = result.err().map(|error| error.failed).unwrap_or_default();
+    waiting.retain(|failed| !is_permanent_refusal(failed.code, &shared.target));
+    let waits = |error: &PushError| waiting.iter().any(|failed| failed.code == error.code);
+    let (failed, refused): (Vec<_>, Vec<_>) =
+        failed.into_iter().partition(|(_, error)| waits(error));
     if !refused.is_empty() {
-        // Rows that a deletion covers must keep the version with which they were sent.
-        let sent = version.min(ticket.version());
+        // A deletion may be the reason, so these rows keep the version with which they were sent.
+        let sent = ticket.hand_over(version, [], true).lowest;
         set_aside(&shared, &store, &batch, sent, ticket.number(), refused).await;
         slot.unresolved_points = failed.len();
     }
 
     if !failed.is_empty() {
-        let raised = result.as_ref().err().and_then(|error| ticket.version_for_resend(error));
-        let raised = raised.unwrap_or_else(|| ticket.hand_over(slot.key.shard()));
-        let version = if ticket.has_covered_rows() { version.min(raised) } else { raised };
+        let shards = waiting.iter().map(|failed| failed.shard);
+        let version = ticket.hand_over(version, shards, false).lowest;
         let rows = rows_of(&batch, failed.iter().map(|(push, _)| push));
         match store
             .keep(SpoolEntry::new(&batch, &rows, version, policy), ticket.number(), None)

@@ -331,8 +331,10 @@ impl SentBatches {
             written.add(rows, &outcome);
             intake.add(written);
 
-            let receipt = outcome.as_ref().unwrap_or_else(|error| &*error.receipt);
-            raised = raised.max(Some(receipt.highest_version()));
+            let highest = outcome
+                .as_ref()
+                .map_or_else(|error| error.highest_version(), |receipt| receipt.version);
+            raised = raised.max(Some(highest));
             let Err(error) = outcome else { continue };
             if is_stored && Instant::now() >= deadline {
                 in_time = store::check_permanent(&error);

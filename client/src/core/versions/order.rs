@@ -19,6 +19,7 @@ use super::{
     leaps::{VersionLeap, VersionLeaps},
     renewal::VersionRenewal,
 };
+use crate::shard_versions::ShardVersions;
 
 /// A writer's batch normally gets a new version whenever a point is added. It keeps its version if
 /// that is at most this many ns old, because no other write can have begun and been acknowledged in
@@ -27,27 +28,6 @@ const FRESH_VERSION_NS: u64 = 10_000;
 /// A version must not be replaced if nodes would accept it within this many ns from now. A write
 /// with that version may still be on its way to them.
 const IN_FLIGHT_NS: u64 = 5_000_000_000;
-
-/// The versions of one write, by shard. They can differ, because a write's version is not raised in
-/// a shard where a later write of this client has already finished.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ShardVersions {
-    pub(crate) highest: Version,
-    /// The shards in which the write keeps a lower version than `highest`, each with that version,
-    /// in ascending order of version. A shard of `None` stands for all shards.
-    pinned_versions: Vec<(Option<ShardId>, Version)>,
-}
-
-impl ShardVersions {
-    /// The version in a shard. Without a shard, the lowest one.
-    pub(crate) fn of(&self, shard: Option<ShardId>) -> Version {
-        let applies = |of: Option<ShardId>| of.is_none() || shard.is_none() || of == shard;
-        self.pinned_versions
-            .iter()
-            .find(|(of, _)| applies(*of))
-            .map_or(self.highest, |(_, version)| *version)
-    }
-}
 
 /// A write whose caller has no result yet.
 struct UnfinishedWrite {

@@ -24,10 +24,10 @@ use super::refused::RefusedSpoolPoints;
 use crate::{
     config::WriteOptions,
     core::ClientCore,
-    error::{FailedRows, RowId, WriteError},
+    error::{FailedRows, PendingRows, RowId, WriteError},
     receipt::Receipt,
     spool::{catalog::StoredEntry, is_permanent_refusal, store::SpoolStore},
-    write::{route::RowSelection, selection, target::TargetDatabase},
+    write::target::TargetDatabase,
 };
 use quorate_transport::backoff::Backoff;
 
@@ -99,15 +99,13 @@ impl SpoolRecordSender {
         &self,
         stored: &StoredEntry,
         batch: &Batch,
-        only: Option<&RowSelection>,
+        mut pending: PendingRows,
     ) -> Result<Receipt, WriteError> {
         self.core().check_versions(Instant::now() + CLOCK_TIMEOUT).await;
-        let options = WriteOptions {
-            version: Some(self.store.version(stored)),
-            retention_policy: stored.entry.policy.clone(),
-            ..self.options.clone()
-        };
-        self.target.write(batch, only, &options, None).await
+        pending.version = Some(self.store.version(stored));
+        let options =
+            WriteOptions { retention_policy: stored.entry.policy.clone(), ..self.options.clone() };
+        self.target.write(batch, pending, &options, None).await
     }
 
     /// Completes when the writer is closing, no node was ever reached, and every seed is down. No
@@ -184,33 +182,29 @@ pub(super) async fn send(sender: Arc<SpoolRecordSender>, stored: StoredEntry) ->
     }
 
     let mut reasons = BTreeMap::<RowId, Arc<str>>::new();
-    let mut only: Option<RowSelection> = None;
+    let mut pending = PendingRows::all(None);
     let mut permit: Option<MutexGuard<'_, Backoff>> = None;
     loop {
         let successes = sender.successes.load(Ordering::Relaxed);
         let was_connecting = !sender.core().topology.is_known();
         let result = tokio::select! {
             biased;
-            result = sender.write(&stored, &batch, only.as_ref()) => result,
+            result = sender.write(&stored, &batch, pending) => result,
             () = sender.closed_without_cluster() => {
                 sent.has_ended = false;
                 return sent;
             }
         };
 
-        let failed = match result {
-            Ok(_) => Vec::new(),
-            Err(error) => error.failed,
-        };
-        let (refused, again): (Vec<_>, Vec<_>) = failed
-            .into_iter()
-            .partition(|failed| is_permanent_refusal(failed.code, &sender.target));
+        let failures = result.as_ref().err().map_or(&[][..], |error| &error.failed[..]);
+        let (refused, again): (Vec<&FailedRows>, Vec<&FailedRows>) =
+            failures.iter().partition(|failed| is_permanent_refusal(failed.code, &sender.target));
         for failed in &refused {
             let reason: Arc<str> = format!("{}: {:#}", failed.code, failed.explanation()).into();
             reasons.extend(failed.rows.iter().map(|row| (*row, Arc::clone(&reason))));
         }
 
-        let Some(why) = again.first() else {
+        let (Err(error), Some(why)) = (&result, again.first()) else {
             if !reasons.is_empty() {
                 sent.refused = RefusedSpoolPoints::rows(entry, &batch, |row| reasons.remove(&row));
             }
@@ -221,7 +215,7 @@ pub(super) async fn send(sender: Arc<SpoolRecordSender>, stored: StoredEntry) ->
             return sent;
         };
 
-        only = Some(selection(&batch, again.iter().flat_map(|failed| &failed.rows)));
+        pending = PendingRows::after(error, again.iter().copied());
         drop(permit.take());
         permit = sender.wait_for_retry(successes, why).await;
         if permit.is_some() {

@@ -56,7 +56,7 @@ impl Attempt {
         self.span.record("outcome", if reached { "reached" } else { "missed" });
 
         let tracker = self.progress.tracker(from, to);
-        let receipt = PartReceipt { batch, shard, rows, reached, copies, tracker, resend: None };
+        let receipt = PartReceipt { batch, shard, rows, reached, copies, tracker };
         self.answer(PartResult { receipt, failure, covered, version, needs_version });
     }
 
