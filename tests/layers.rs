@@ -1,5 +1,5 @@
-//! Checks that the top-level modules of a crate depend on each other in one direction only. The
-//! node and the gateway include this file in their own `layers.rs`, which has their order.
+//! Checks that the top-level modules of a crate depend on each other in one direction only. A
+//! crate includes this file in its own `layers.rs`, which has its order.
 //!
 //! Invariant: every module has a place in the order. Tests may import any module. Comments do not
 //! count.

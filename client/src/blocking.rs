@@ -54,10 +54,12 @@ use futures_core::Stream;
 use self::runtime::BackgroundRuntime;
 pub use self::writer::{Pending, Writer};
 use crate::{
-    Batch, ClientBuilder, Error, Level, Query, WriteOptions,
+    Batch, Level,
     admin::PolicyOptions,
-    error::{LinesError, NotConverged, SpoolError, WriteError},
-    read::{FromRow, RowStream, TypedStream, WindowStream},
+    client::ClientBuilder,
+    config::WriteOptions,
+    error::{Error, LinesError, NotConverged, SpoolError, WriteError},
+    read::{FromRow, Query, RowStream, TypedStream, WindowStream},
     spool::Spool,
     subscribe::{SubscribeOptions, Subscription},
     write::{LineOptions, LinesReceipt, Receipt},

@@ -5,6 +5,8 @@
 //!
 //! No value panics. [`Duration::MAX`] means no limit, here and for the timeout of any call.
 
+pub(crate) mod writer;
+
 use std::time::Duration;
 
 use quorate_protocol::{consistency::Level, hlc::MAX_CLOCK_SKEW_NS, id::Version};

@@ -7,7 +7,7 @@
 
 mod any_node;
 pub(crate) mod backlog;
-mod clock_check;
+pub(crate) mod clock_check;
 pub(crate) mod cluster;
 mod connection_check;
 mod digest_seed;

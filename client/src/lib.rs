@@ -64,15 +64,7 @@
 // the comments say it too.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-// Modules depend one way, from top to bottom:
-//
-//   blocking, recorder
-//   client
-//   writer, spool, lines, subscribe, read
-//   write
-//   admin
-//   core, lookup
-//   error, config, receipt, history, metric_help, spans
+// Modules depend one way, in the order that `layers.rs` lists.
 
 pub mod admin;
 #[cfg(feature = "blocking")]
@@ -87,7 +79,8 @@ mod history;
 #[cfg(feature = "internal-http")]
 #[doc(hidden)]
 pub mod http;
-mod lines;
+#[cfg(test)]
+mod layers;
 mod lookup;
 #[doc(hidden)]
 pub mod metric_help;

@@ -66,7 +66,7 @@ use quorate_protocol::boxed;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use self::registry::MetricRegistry;
-use crate::{Writer, config::FOREVER, error::PushError};
+use crate::{config::FOREVER, error::PushError, writer::Writer};
 
 /// Aggregates metrics in memory, and writes them through a [`Writer`]. Clones share their metrics.
 /// Needs the feature `recorder`.

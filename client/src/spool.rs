@@ -65,13 +65,14 @@ use quorate_segment::{
 };
 
 pub(crate) use self::{
-    directory::SpoolOwner,
-    entry::SpoolEntry,
-    refusal::is_permanent_refusal,
-    replay::SpoolReplay,
-    store::{RecoveredSpool, SpoolStore},
+    directory::SpoolOwner, entry::SpoolEntry, refusal::is_permanent_refusal, replay::SpoolReplay,
+    store::SpoolStore,
 };
-use crate::{admin::PolicyOptions, config::FOREVER, error::SpoolError, writer::WriterConfig};
+use crate::{
+    admin::PolicyOptions,
+    config::{FOREVER, writer::WriterConfig},
+    error::SpoolError,
+};
 
 /// The directory and settings of a writer's spool. Pass it to
 /// [`Client::spooled_writer`](crate::Client::spooled_writer).

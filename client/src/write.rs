@@ -42,6 +42,7 @@ mod converged;
 mod covered;
 mod dropped_fields;
 mod encode;
+pub(crate) mod lines;
 mod metadata;
 mod new_fields;
 mod outcomes;
@@ -67,7 +68,6 @@ pub use quorate_protocol::{
 use self::call::WriteCoordinator;
 #[doc(hidden)]
 pub use self::conflict::TypeConflict;
-pub use self::sent::Sent;
 pub(crate) use self::{
     call::{WhenBudgetFull, interrupted, write},
     converged::converged,
@@ -75,10 +75,13 @@ pub(crate) use self::{
     rows::selection,
     sent::send,
 };
+pub use self::{
+    lines::{LineOptions, LinesReceipt},
+    sent::Sent,
+};
 #[doc(inline)]
 pub use crate::{
     history::{HistoryEntry, Step, WriteHistory},
-    lines::{LineOptions, LinesReceipt},
     receipt::{CopyState, Dropped, OwnerCopy, PartReceipt, Receipt},
     to_point::{PointTime, Untimed},
 };

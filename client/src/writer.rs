@@ -12,7 +12,6 @@
 #[cfg(feature = "recorder")]
 mod background;
 mod close;
-mod config;
 mod key;
 mod open;
 mod send;
@@ -36,8 +35,8 @@ use std::{
     time::Duration,
 };
 
+pub use crate::config::writer::WriterConfig;
 pub(crate) use close::WriterRegistry;
-pub use config::WriterConfig;
 use futures_util::FutureExt;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
@@ -190,7 +189,7 @@ impl WriterRegistry {
         let cluster = core.pool.dialer().identity().cluster;
         let owner = SpoolOwner { cluster, database: database.clone() };
         let (store, recovered) = SpoolStore::open(&spool, &owner, core.env.entropy.next_u64())?;
-        let store = core.attach_spool(store, &recovered);
+        let store = store.attach(core, &recovered);
         let config = spool.writer;
         let options =
             WriteOptions { retry_for: Duration::ZERO, history_bytes: 0, ..config.options.clone() };

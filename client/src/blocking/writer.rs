@@ -31,12 +31,12 @@ use crate::{
 /// ```
 #[derive(Clone, Debug)]
 pub struct Writer {
-    writer: crate::Writer,
+    writer: crate::writer::Writer,
     client: Client,
 }
 
 impl Writer {
-    pub(super) const fn new(writer: crate::Writer, client: Client) -> Self {
+    pub(super) const fn new(writer: crate::writer::Writer, client: Client) -> Self {
         Self { writer, client }
     }
 
@@ -103,7 +103,7 @@ impl Writer {
     /// The wrapped async writer. For example, `recorder::Recorder` needs one to store the
     /// application's metrics.
     #[must_use]
-    pub const fn as_async(&self) -> &crate::Writer {
+    pub const fn as_async(&self) -> &crate::writer::Writer {
         &self.writer
     }
 }

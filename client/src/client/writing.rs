@@ -12,10 +12,9 @@ use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
     error::{LinesError, NotConverged, SpoolError, WriteError},
-    lines::{self, LineOptions, LinesReceipt},
     receipt::Receipt,
     spool::Spool,
-    write::{self, Sent, WhenBudgetFull},
+    write::{self, LineOptions, LinesReceipt, Sent, WhenBudgetFull, lines},
     writer::{Writer, WriterConfig},
 };
 

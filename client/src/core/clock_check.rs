@@ -8,6 +8,7 @@
 //! correct never asks.
 
 use std::{
+    ops::RangeInclusive,
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, Ordering},
@@ -15,16 +16,22 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use quorate_memory::MutexExt;
+use quorate_protocol::id::Version;
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, timeout_at};
 
-use super::{ClientCore, HedgeOptions};
-use crate::spool::{RecoveredSpool, SpoolStore};
+use super::{ClientCore, HedgeOptions, versions::VersionRenewal};
 
 /// The timeout for reading the cluster's time.
 const READ_TIME_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A spool, as the check of the clock sees it: a store of writes that keep their versions on disk.
+pub(crate) trait StoredVersions: Send + Sync {
+    /// Replaces the stored versions, and returns when the replacement is synced.
+    fn renew(&self, renewal: VersionRenewal) -> BoxFuture<'_, ()>;
+}
 
 #[derive(Default)]
 pub(super) struct ClockCheck {
@@ -33,23 +40,23 @@ pub(super) struct ClockCheck {
     /// True while versions are being replaced, until the writers' spools have saved the replacement
     /// on disk.
     is_renewing: AtomicBool,
-    spools: Mutex<Vec<Weak<SpoolStore>>>,
+    spools: Mutex<Vec<Weak<dyn StoredVersions>>>,
 }
 
 impl ClientCore {
-    /// Registers a spool that has just been opened. Writes that begin from now on get higher
-    /// versions than the points that it already contains, however high those versions are.
-    pub(crate) fn attach_spool(
+    /// Registers a spool that has just been opened, with `count` records that have `versions`.
+    /// Writes that begin from now on get higher versions, however high those are. `numbered` gets
+    /// the first ticket that is reserved for the records, and returns the spool.
+    pub(crate) fn attach_spool<S: StoredVersions + 'static>(
         &self,
-        mut store: SpoolStore,
-        recovered: &RecoveredSpool,
-    ) -> Arc<SpoolStore> {
+        versions: RangeInclusive<Version>,
+        count: u64,
+        numbered: impl FnOnce(u64) -> S,
+    ) -> Arc<S> {
         let mut spools = self.clock_check.spools.locked();
-        let first_ticket = self.versions.inherit(recovered.versions.clone(), recovered.count());
-        store.number_from(first_ticket, recovered);
-        let store = Arc::new(store);
+        let store = Arc::new(numbered(self.versions.inherit(versions, count)));
         spools.retain(|spool| spool.strong_count() > 0);
-        spools.push(Arc::downgrade(&store));
+        spools.push(Arc::<S>::downgrade(&store));
         store
     }
 

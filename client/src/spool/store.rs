@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use quorate_memory::MutexExt;
 use quorate_protocol::id::Version;
 use quorate_segment::commit::{Committer, Limits, SubmitError};
@@ -27,7 +28,7 @@ use super::{
     renewals::SpoolRenewals,
     room::SpoolDiskSpace,
 };
-use crate::core::versions::VersionRenewal;
+use crate::core::{ClientCore, clock_check::StoredVersions, versions::VersionRenewal};
 
 /// The limits of group commit. `group_bytes` is the amount that one sync covers, which the last
 /// record may exceed. `queue_bytes` is the amount that may wait for a sync.
@@ -171,10 +172,19 @@ impl SpoolStore {
         Ok((store, RecoveredSpool { versions, places, cursor, first }))
     }
 
+    /// Registers the spool with its client, whose later writes then win over the records in
+    /// `recovered`.
+    pub(crate) fn attach(mut self, core: &ClientCore, recovered: &RecoveredSpool) -> Arc<Self> {
+        core.attach_spool(recovered.versions.clone(), recovered.count(), |ticket| {
+            self.number_from(ticket, recovered);
+            self
+        })
+    }
+
     /// Aligns the client's numbering of writes (tickets) with the spool's numbering (places).
     /// `ticket` is the first of the numbers that the client has reserved for the records in
     /// `recovered`.
-    pub(crate) const fn number_from(&mut self, ticket: u64, recovered: &RecoveredSpool) {
+    pub(super) const fn number_from(&mut self, ticket: u64, recovered: &RecoveredSpool) {
         self.numbering_origin = (ticket, recovered.places.start);
     }
 
@@ -191,7 +201,7 @@ impl SpoolStore {
 
     /// Replaces the versions of the spooled records after a clock correction, as the client has
     /// done for its other writes. Returns when the replacement is synced to disk.
-    pub(crate) async fn renew(&self, renewal: VersionRenewal) {
+    pub(super) async fn renew(&self, renewal: VersionRenewal) {
         let is_empty = self.stats().points == 0;
         let all = {
             let mut all = self.renewals.locked();
@@ -307,5 +317,11 @@ impl SpoolStore {
         let directory = || self.directory.path.display().to_string();
         metrics::gauge!("quorate_client_spool_points", "folder" => directory()).set(points as f64);
         metrics::gauge!("quorate_client_spool_bytes", "folder" => directory()).set(bytes as f64);
+    }
+}
+
+impl StoredVersions for SpoolStore {
+    fn renew(&self, renewal: VersionRenewal) -> BoxFuture<'_, ()> {
+        Box::pin(Self::renew(self, renewal))
     }
 }

@@ -12,12 +12,12 @@ use quorate_protocol::{
     point::time::unix_ns,
 };
 
+use super::{WhenBudgetFull, write};
 use crate::{
     config::{WriteOptions, setters},
     core::ClientCore,
     error::LinesError,
     receipt::Receipt,
-    write::{WhenBudgetFull, write},
 };
 
 /// How line protocol is parsed and written.

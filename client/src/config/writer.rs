@@ -1,11 +1,11 @@
-//! The settings of a [`Writer`](super::Writer).
+//! The settings of a [`Writer`](crate::Writer).
 
 use std::time::Duration;
 
 use quorate_protocol::consistency::Level;
 use tokio::sync::Semaphore;
 
-use crate::config::{FOREVER, WriteOptions, bound, setters};
+use super::{FOREVER, WriteOptions, bound, setters};
 
 /// The default time for retries. It is long enough for a node to restart or be replaced.
 const RETRY_FOR: Duration = Duration::from_secs(120);
@@ -105,7 +105,7 @@ impl WriterConfig {
     }
 
     /// Caps the settings at values that cannot overflow in the writer's arithmetic.
-    pub(super) fn bounded(mut self) -> Self {
+    pub(crate) fn bounded(mut self) -> Self {
         bound([&mut self.options.timeout, &mut self.backoff, &mut self.linger]);
         self.budget_bytes = self.budget_bytes.min(Semaphore::MAX_PERMITS);
         self.in_flight = self.in_flight.min(usize::MAX / 2);
@@ -113,7 +113,7 @@ impl WriterConfig {
     }
 
     /// The total time limit of a point, counted from its push and including all attempts.
-    pub(super) fn total_timeout(&self) -> Duration {
+    pub(crate) fn total_timeout(&self) -> Duration {
         let WriteOptions { timeout, retry_for, .. } = self.options;
         if retry_for.is_zero() { timeout } else { retry_for.min(FOREVER) }
     }
