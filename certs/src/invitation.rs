@@ -124,7 +124,7 @@ impl Invitation {
         let Self { seeds, advertise, ca, certificate, key, file: _ } = self;
         // Encoding strings into a vector cannot fail.
         let mut bytes =
-            postcard::to_stdvec(&(seeds, advertise, ca, certificate, key)).unwrap_or_default();
+            postcard::to_vec(&(seeds, advertise, ca, certificate, key)).unwrap_or_default();
         bytes.extend(digest(&SHA256, &bytes).as_ref().iter().take(CHECKSUM_BYTES));
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }

@@ -46,7 +46,7 @@ mod usage;
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
-use quorate_protocol::{boxed, code::Code, message::Request};
+use quorate_protocol::{boxed, code::Code, encoding, message::Request};
 #[doc(hidden)]
 pub use quorate_protocol::{
     change::{Change, Outcome, PolicyChange, PolicySpec},
@@ -172,7 +172,7 @@ impl<'a> Admin<'a> {
 
     /// Decodes the list in the payload of a node's answer.
     fn decode<T: DeserializeOwned>(self, node: NodeId, payload: &[u8]) -> Result<T, Error> {
-        postcard::from_bytes(payload).map_err(|error| {
+        encoding::from_bytes(payload).map_err(|error| {
             let node = self.core.name_of(node);
             Error::refused(
                 Code::Malformed,

@@ -29,6 +29,7 @@ use std::{
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    encoding::{self, EncodingError},
     id::{NodeId, ShardId},
     message::{ArrivalList, Arrivals, Failure},
 };
@@ -118,8 +119,8 @@ pub(crate) fn answer(
     payload: &[u8],
 ) -> Result<(ArrivalList, Bytes), Failure> {
     let malformed =
-        |error: postcard::Error| anti_entropy.cx.failure(Code::Malformed, error.to_string());
-    let cursors: Vec<(ShardId, u64)> = postcard::from_bytes(payload).map_err(malformed)?;
+        |error: EncodingError| anti_entropy.cx.failure(Code::Malformed, error.to_string());
+    let cursors: Vec<(ShardId, u64)> = encoding::from_bytes(payload).map_err(malformed)?;
     let snapshot = anti_entropy.cx.routing.current();
     let is_behind = snapshot.map.index < request.meta_index;
 
@@ -136,6 +137,6 @@ pub(crate) fn answer(
         held: HintBacklog { rate_limit: limit.own_limit(), bytes, shards },
         awaited: listed.filter(|shard| limit.pacing(*shard).is_none()).collect(),
     };
-    let payload = postcard::to_stdvec(&(&list, report)).map_err(malformed)?;
+    let payload = encoding::to_vec(&(&list, report)).map_err(malformed)?;
     Ok((ArrivalList { position, hints: anti_entropy.handoff.pending(asker) }, payload.into()))
 }

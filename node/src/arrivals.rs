@@ -28,6 +28,7 @@ use std::{
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::{EncodedBatch, HEADER_LEN},
+    encoding,
     id::{ClusterId, NodeId, Sequence, ShardId, Version},
     message::Arrival,
 };
@@ -381,7 +382,7 @@ impl ArrivalLedger {
     pub(crate) fn save(&self, data: &DataDir, store: &ShardStore) -> Result<(), DataError> {
         let mut written = self.written.locked();
         let saved = self.snapshot(store);
-        let body = postcard::to_stdvec(&saved);
+        let body = encoding::to_vec(&saved);
         let body = body.map_err(|error| data.failed(std::io::Error::other(error)))?;
         let hash = xxh3_64(&body);
         if hash != written.hash {
@@ -434,5 +435,5 @@ impl ArrivalLedger {
 
 fn decode(bytes: &[u8]) -> Option<SavedLedger> {
     let (hash, body) = bytes.split_first_chunk()?;
-    (u64::from_le_bytes(*hash) == xxh3_64(body)).then(|| postcard::from_bytes(body).ok())?
+    (u64::from_le_bytes(*hash) == xxh3_64(body)).then(|| encoding::from_bytes(body).ok())?
 }

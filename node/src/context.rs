@@ -18,6 +18,7 @@ use bytes::Bytes;
 use quorate_node_base::ticks::Ticks;
 use quorate_protocol::{
     code::Code,
+    encoding,
     id::{ClusterId, MetaIndex, NodeId, ShardId},
     map::{ClusterMap, Node},
     message::Failure,
@@ -131,7 +132,7 @@ impl NodeContext {
 
     /// Encodes the payload of a request or a reply.
     pub(crate) fn encoded(&self, value: &impl Serialize) -> Result<Bytes, Failure> {
-        let payload = postcard::to_allocvec(value).map(Bytes::from);
+        let payload = encoding::to_vec(value).map(Bytes::from);
         payload.map_err(|why| self.failure(Code::Internal, why.to_string()))
     }
 

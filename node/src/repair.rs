@@ -63,6 +63,7 @@ use std::{
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    encoding,
     hash::Slice,
     id::{MetaIndex, NodeId, ShardId, Version},
     message::{Failure, Fenced, Repair, RepairMode, Repaired},
@@ -198,7 +199,7 @@ async fn follow_repair(
     let (progress, unheard) = last;
     Ok((
         progress,
-        postcard::from_bytes(&unheard)
+        encoding::from_bytes(&unheard)
             .map_err(|_| ReconcileError::Malformed("it lists no replicas"))?,
     ))
 }

@@ -15,6 +15,7 @@ pub use self::outcome::Outcome;
 use crate::{
     definition::{Cursor, Definition, Edit, LostAccess, Progress, QueryState},
     deletion::{Deletion, DeletionRequest},
+    encoding::{self, EncodingError},
     grant::{Access, GrantScope},
     growth::GrownGroup,
     id::{ClusterId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId, Version},
@@ -647,15 +648,15 @@ impl Change {
     ///
     /// # Errors
     /// Fails only if memory runs out.
-    pub fn encode(&self) -> Result<Bytes, postcard::Error> {
-        postcard::to_allocvec(self).map(Bytes::from)
+    pub fn encode(&self) -> Result<Bytes, EncodingError> {
+        encoding::to_vec(self).map(Bytes::from)
     }
 
     /// Reads what [`Change::encode`] has written.
     ///
     /// # Errors
     /// Fails if the bytes are not a change that this version knows.
-    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
-        postcard::take_from_bytes(bytes).map(|(change, _)| change)
+    pub fn decode(bytes: &[u8]) -> Result<Self, EncodingError> {
+        encoding::take_from_bytes(bytes).map(|(change, _)| change)
     }
 }

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    encoding,
     hash::series_hash,
     id::{DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, PolicyId, Version},
     select::{Condition, Matcher, SelectionError},
@@ -224,7 +225,7 @@ fn listed_measurements(condition: &Condition) -> Option<&[Bytes]> {
 
 /// Hashes the serialised form of a value.
 fn hash_of<T: Serialize>(value: &T) -> u64 {
-    series_hash(&postcard::to_allocvec(value).unwrap_or_default())
+    series_hash(&encoding::to_vec(value).unwrap_or_default())
 }
 
 /// A deletion as an admin asks for it.

@@ -9,6 +9,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio_util::codec::{Decoder, Encoder};
 
+use crate::encoding::{self, EncodingError};
+
 /// Largest frame, without its length field, in bytes.
 pub const MAX_FRAME: u32 = 4 << 20;
 /// The payload size in bytes that always fits into a frame: [`MAX_FRAME`] minus space for the
@@ -48,7 +50,7 @@ pub enum FrameError {
     },
     /// The header or the body could not be encoded or decoded with postcard.
     #[error("header or body cannot be read: {0}")]
-    Postcard(#[from] postcard::Error),
+    Postcard(#[from] EncodingError),
     /// A critical flag this version does not know.
     #[error("a frame has the unknown critical flags {0:#04x}, so the peer speaks a later version")]
     CriticalFlags(u8),
@@ -102,7 +104,7 @@ impl Frame {
     /// # Errors
     /// If the body cannot be encoded, which only a defect can cause.
     pub fn new<M: Message>(id: u64, message: &M, payload: Bytes) -> Result<Self, FrameError> {
-        let body = postcard::to_allocvec(message)?.into();
+        let body = encoding::to_vec(message)?.into();
         Ok(Self { op: M::OP, id, flags: 0, body, payload })
     }
 
@@ -125,7 +127,7 @@ impl Frame {
         if self.op != M::OP {
             return Err(FrameError::Op { expected: M::OP, found: self.op });
         }
-        Ok(postcard::take_from_bytes(&self.body)?)
+        Ok(encoding::take_from_bytes(&self.body)?)
     }
 
     /// Appends `more` to the frame's body, after the message. Older receivers skip it, which lets a
@@ -134,7 +136,7 @@ impl Frame {
     /// # Errors
     /// If it cannot be encoded, which only a defect can cause.
     pub fn with_more<T: Serialize>(mut self, more: &T) -> Result<Self, FrameError> {
-        self.body = postcard::to_extend(more, self.body.to_vec())?.into();
+        self.body = encoding::to_extend(more, self.body.to_vec())?.into();
         Ok(self)
     }
 
@@ -150,7 +152,7 @@ impl Frame {
         if more.is_empty() {
             return Ok((message, None));
         }
-        let (more, _surplus) = postcard::take_from_bytes(more)?;
+        let (more, _surplus) = encoding::take_from_bytes(more)?;
         Ok((message, Some(more)))
     }
 
@@ -166,7 +168,7 @@ impl Frame {
     /// If the frame is over [`MAX_FRAME`] or its header over 64 KiB.
     pub fn head(&self) -> Result<Bytes, FrameError> {
         let head = WireFrameHead { op: self.op, id: self.id, flags: self.flags };
-        let head = postcard::to_allocvec(&head)?;
+        let head = encoding::to_vec(&head)?;
         let header = head.len() + self.body.len();
         let length = 2 + header + self.payload.len();
         let too_large = || FrameError::TooLarge {
@@ -238,7 +240,7 @@ impl Decoder for FrameCodec {
         }
 
         let header = frame.split_to(usize::from(header));
-        let (head, body): (WireFrameHead, &[u8]) = postcard::take_from_bytes(&header)?;
+        let (head, body): (WireFrameHead, &[u8]) = encoding::take_from_bytes(&header)?;
         let unknown = head.flags & flags::CRITICAL & !flags::KNOWN_CRITICAL;
         if unknown != 0 {
             return Err(FrameError::CriticalFlags(unknown));

@@ -27,6 +27,7 @@ pub mod cold;
 pub mod consistency;
 pub mod definition;
 pub mod deletion;
+pub mod encoding;
 mod find;
 pub mod frame;
 #[doc(hidden)]

@@ -152,7 +152,7 @@ fn updates_are_encoded_as_specified() {
     ];
     for (name, update) in &cases {
         let bytes = spec::vector("map-update", name).bytes;
-        assert_eq!(hex(&postcard::to_allocvec(update).unwrap()), hex(&bytes), "{name}");
+        assert_eq!(hex(&postcard::to_vec(update).unwrap()), hex(&bytes), "{name}");
         assert_eq!(&postcard::from_bytes::<MapUpdate>(&bytes).unwrap(), update, "{name}");
     }
     assert_eq!(spec::vectors("map-update").len(), cases.len());
@@ -164,7 +164,7 @@ fn updates_are_encoded_as_specified() {
         tokens: vec![token().into()],
         ..map.clone()
     };
-    assert_eq!(postcard::to_allocvec(&granted), postcard::to_allocvec(&map));
+    assert_eq!(postcard::to_vec(&granted), postcard::to_vec(&map));
 
     // The whole map and the delta give the same map. After the second delta, only the node is left.
     let update = |name| spec::vector("map-update", name).bytes;

@@ -233,7 +233,7 @@ fn a_repeated_request_spares_later_writes_and_its_version_outlives_a_restart() {
         let database = map.database_named("db").unwrap().id;
         let predicate = Predicate { measurement: Some("m".into()), ..Predicate::default() };
         let request = DeletionRequest { nonce: 7, database, predicate, drops: true };
-        let payload = Bytes::from(postcard::to_allocvec(&request).unwrap());
+        let payload = Bytes::from(postcard::to_vec(&request).unwrap());
         let ask = async |node| {
             let body = Delete { meta_index: map.index, deadline_ms: 5_000 };
             let connection = raw.connect(&map, node).await;
@@ -358,7 +358,7 @@ fn a_deletion_covers_a_version_that_only_the_other_members_have_seen() {
         let database = map.database_named("db").unwrap().id;
         let predicate = Predicate { measurement: Some("m".into()), ..Predicate::default() };
         let request = DeletionRequest { nonce: 7, database, predicate, drops: false };
-        let payload = Bytes::from(postcard::to_allocvec(&request).unwrap());
+        let payload = Bytes::from(postcard::to_vec(&request).unwrap());
         let body = Delete { meta_index: map.index, deadline_ms: 5_000 };
         let connection = raw.connect(&map, ONE).await;
         connection.request(&body, payload, Instant::now() + TIME_LIMIT).await.unwrap();

@@ -122,7 +122,7 @@ impl Scene {
         let node = self.member().connect(&map, NodeId(1)).await;
         let policy = map.databases[0].default_policy;
         let request = SearchFields { meta_index: map.index, policy };
-        let asked = postcard::to_allocvec(&vec![id(&map, "live")]).unwrap();
+        let asked = postcard::to_vec(&vec![id(&map, "live")]).unwrap();
         let answer = node.exchange(&request, asked.into(), Instant::now() + TIME_LIMIT, 1 << 20);
         answer.await.unwrap_err().code()
     }
@@ -387,7 +387,7 @@ fn a_round_keeps_the_values_that_arrive_during_it() {
         let all = Vec::from(old.map(|name| id(&scene.before, name)));
         let search = async |meta_index: MetaIndex| {
             let request = SearchFields { meta_index, policy };
-            let asked = postcard::to_allocvec(&all).unwrap();
+            let asked = postcard::to_vec(&all).unwrap();
             let answer = searched
                 .exchange(&request, asked.into(), Instant::now() + TIME_LIMIT, 1 << 20)
                 .await;

@@ -192,7 +192,7 @@ async fn refusals_of_nodes(operator: &mut Operator, database: &Database) -> Vec<
     let predicate = Predicate { policy: None, measurement: None, field: None, tags, from, to };
     let all = DeletionRequest { nonce: 1, database: database.id, predicate, drops: false };
     let delete = Delete { meta_index: map.index, deadline_ms: 10_000 };
-    let deleted = owner.request(&delete, postcard::to_allocvec(&all).unwrap().into(), deadline);
+    let deleted = owner.request(&delete, postcard::to_vec(&all).unwrap().into(), deadline);
     refusals.push(deleted.await.unwrap_err().to_string());
 
     let field = NewField { measurement: "m".into(), field: "new".into(), kind: FieldType::Float };

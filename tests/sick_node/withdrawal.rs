@@ -125,7 +125,7 @@ impl Scene {
             let predicate = Predicate { measurement: Some("other".into()), ..Predicate::default() };
             let nonce = self.changes.try_into().unwrap();
             let request = DeletionRequest { database, predicate, nonce, drops: false };
-            let request = postcard::to_allocvec(&request).unwrap().into();
+            let request = postcard::to_vec(&request).unwrap().into();
             let deletion = ask(&to, Delete { meta_index, deadline_ms: 9_000 }, request);
             timeout(SECOND, deletion).await.expect(case).expect(case);
             sleep(SECOND / 2).await;

@@ -20,6 +20,7 @@ use quorate_protocol::{
     aggregate::Windows,
     cold::ColdSort,
     definition::{Certificate, Definition},
+    encoding,
     id::ShardId,
     map::{Database, Group, Policy},
     restore::Metadata,
@@ -311,7 +312,7 @@ pub(crate) fn seal(record: &impl Serialize) -> std::io::Result<Vec<u8>> {
 /// Like [`seal`], in any format.
 pub(crate) fn seal_as(format: u32, record: &impl Serialize) -> std::io::Result<Vec<u8>> {
     let head = [&MAGIC[..], &format.to_le_bytes()].concat();
-    let mut file = postcard::to_extend(record, head).map_err(std::io::Error::other)?;
+    let mut file = encoding::to_extend(record, head).map_err(std::io::Error::other)?;
     file.extend(xxh3_128(&file).to_le_bytes());
     Ok(file)
 }
@@ -341,6 +342,6 @@ fn decode<T: DeserializeOwned>(record: &[u8], path: &Path) -> Result<T, Error> {
 
 /// Decodes the first value of a record, and returns the bytes after it too.
 fn take<'r, T: DeserializeOwned>(record: &'r [u8], path: &Path) -> Result<(T, &'r [u8]), Error> {
-    postcard::take_from_bytes(record)
+    encoding::take_from_bytes(record)
         .map_err(|error| Error::damaged(path, format!("is malformed: {error}")))
 }

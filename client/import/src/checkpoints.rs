@@ -20,6 +20,7 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD as BASE64};
 use quorate_memory::MutexExt;
+use quorate_protocol::encoding;
 use serde::{Serialize, de::DeserializeOwned};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -52,13 +53,13 @@ impl StepCheckpoints {
 
     /// The result that an earlier run has recorded for a step.
     pub(crate) fn get<T: DeserializeOwned>(&self, key: u64) -> Option<T> {
-        postcard::from_bytes(self.results_by_step.get(&key)?).ok()
+        encoding::from_bytes(self.results_by_step.get(&key)?).ok()
     }
 
     /// Records the result of a step for later runs.
     pub(crate) fn record(&self, key: u64, result: &impl Serialize) -> Result<(), Error> {
         let Some(path) = &self.path else { return Ok(()) };
-        let encoded = postcard::to_stdvec(result).map_err(io::Error::other);
+        let encoded = encoding::to_vec(result).map_err(io::Error::other);
         let appended = encoded.and_then(|encoded| self.append(path, key, &encoded));
         appended.map_err(|source| Error::State { path: path.clone(), source })
     }

@@ -16,6 +16,7 @@ use quorate_protocol::{
     definition::{
         Certificate, ContinuousQuery, Definition, Edit, PasswordHash, Runs, Subscription, User,
     },
+    encoding::{self, EncodingError},
     id::MetaIndex,
     message::{CheckPassword, ListDefinitions},
 };
@@ -136,10 +137,10 @@ impl Admin<'_> {
         let request = |own: MetaIndex| ListDefinitions { meta_index: own.max(index), edition };
         let (reply, payload) = self.core.ask_any(request, timeout).await?;
 
-        let malformed = |why: postcard::Error| Error::refused(Code::Malformed, why.to_string());
-        let (runs, list) = postcard::take_from_bytes(&payload).map_err(malformed)?;
+        let malformed = |why: EncodingError| Error::refused(Code::Malformed, why.to_string());
+        let (runs, list) = encoding::take_from_bytes(&payload).map_err(malformed)?;
         if reply.edition != edition {
-            known.list = postcard::from_bytes(list).map_err(malformed)?;
+            known.list = encoding::from_bytes(list).map_err(malformed)?;
         }
 
         known.index = reply.index;

@@ -11,6 +11,7 @@ use quorate_protocol::{
     boxed,
     code::Code,
     deletion::{Deletion, DeletionRequest, Deletions, MEASUREMENT_KEY, Predicate},
+    encoding,
     map::Database,
     message::{Delete, Deleted, ListDeletions, ListNewDeletions},
     select::Condition,
@@ -283,7 +284,7 @@ impl Admin<'_> {
             Predicate { policy: policy.transpose()?.map(|policy| policy.id), ..predicate };
         let nonce = self.core.next_batch_id().0;
         let wanted = DeletionRequest { nonce, database: database.id, predicate, drops };
-        let payload = postcard::to_allocvec(&wanted);
+        let payload = encoding::to_vec(&wanted);
         let payload = payload.map_err(|why| Error::refused(Code::Internal, why.to_string()))?;
         let deadline = Instant::now() + self.core.config.meta_timeout;
         let request = |meta_index, deadline_ms| Delete { meta_index, deadline_ms };

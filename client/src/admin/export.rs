@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{boxed, code::Code, map::NotWhole, message::MetaExport, restore::Metadata};
+use quorate_protocol::{
+    boxed, code::Code, encoding, map::NotWhole, message::MetaExport, restore::Metadata,
+};
 
 use super::Admin;
 use crate::{core::cluster::current::current_map, error::Error};
@@ -37,7 +39,7 @@ impl Admin<'_> {
         let malformed =
             |why| Error::refused(Code::Malformed, format!("the metadata cannot be read: {why}"));
         let (mut metadata, not_whole, schemas, definitions, query_states): (Metadata, _, _, _, _) =
-            postcard::from_bytes(&payload).map_err(malformed)?;
+            encoding::from_bytes(&payload).map_err(malformed)?;
         metadata.schemas = schemas;
         metadata.definitions = definitions;
         metadata.query_states = query_states;

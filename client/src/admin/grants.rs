@@ -8,6 +8,7 @@ use quorate_protocol::{
     boxed,
     change::Change,
     code::Code,
+    encoding,
     grant::{Access, ClientGrants, GrantScope},
     message::Grants,
 };
@@ -101,6 +102,6 @@ impl Admin<'_> {
     pub async fn grants(self, timeout: Duration) -> Result<Vec<ClientGrants>, Error> {
         let request = |meta_index| Grants { meta_index };
         let (_, list) = self.core.ask_any(request, timeout).await?;
-        postcard::from_bytes(&list).map_err(|why| Error::refused(Code::Malformed, why.to_string()))
+        encoding::from_bytes(&list).map_err(|why| Error::refused(Code::Malformed, why.to_string()))
     }
 }

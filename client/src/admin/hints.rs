@@ -15,6 +15,7 @@ use futures_core::Stream;
 use quorate_protocol::{
     boxed,
     code::Code,
+    encoding,
     id::{NodeId, Sequence},
     message::{
         Fate, HandOn, HandedOn, HintFate, HintInfo, Hints, HintsDo, HintsDone, HintsVerified,
@@ -233,7 +234,7 @@ impl Stream for HintStream {
 fn take(buffer: &mut BytesMut) -> Result<(HintInfo, Bytes), EntryError> {
     let (info, rest) = split_length_prefixed(buffer)?;
     let (batch, _) = split_length_prefixed(rest)?;
-    let decoded = postcard::from_bytes(info).map_err(|_| EntryError::Malformed)?;
+    let decoded = encoding::from_bytes(info).map_err(|_| EntryError::Malformed)?;
     let info = info.len();
     let batch = batch.len();
     buffer.advance(4 + info + 4);
@@ -267,7 +268,7 @@ mod tests {
             bytes: batch.len() as u64,
             batch: None,
         };
-        let head = postcard::to_stdvec(&info).unwrap();
+        let head = encoding::to_vec(&info).unwrap();
         let mut bytes = Vec::new();
         for part in [&head[..], batch] {
             bytes.extend_from_slice(&(part.len() as u32).to_le_bytes());

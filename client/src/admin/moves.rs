@@ -10,6 +10,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     boxed,
     code::Code,
+    encoding,
     map::Wish,
     message::{ListMoves, MakeWish, MovePlan},
 };
@@ -74,7 +75,7 @@ impl Admin<'_> {
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let request = |meta_index| ListMoves { meta_index, deadline_ms };
         let (_, plan) = self.core.ask_any(request, timeout).await?;
-        postcard::from_bytes(&plan).map_err(|why| {
+        encoding::from_bytes(&plan).map_err(|why| {
             Error::refused(Code::Malformed, format!("cannot decode the list of shard moves: {why}"))
         })
     }

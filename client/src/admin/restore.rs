@@ -20,6 +20,7 @@ use quorate_protocol::{
     consistency::Level,
     definition::{Definition, DefinitionKey, User},
     deletion::Deletion,
+    encoding,
     grant::{ClientGrants, DatabaseGrant},
     id::{DatabaseId, FieldId, NodeId, PolicyId, ShardId},
     map::{ClusterMap, Database, Field, Policy, Schema, Shard, ShardPlace},
@@ -624,7 +625,7 @@ fn split<T: Serialize>(items: Vec<T>) -> Vec<Vec<T>> {
     let mut lists: Vec<Vec<T>> = Vec::new();
     let mut headroom: usize = 0;
     for item in items {
-        let bytes = postcard::to_allocvec(&item).map_or(0, |encoded| encoded.len());
+        let bytes = encoding::to_vec(&item).map_or(0, |encoded| encoded.len());
         match lists.last_mut().filter(|_| bytes <= headroom) {
             Some(list) => list.push(item),
             None => {

@@ -11,6 +11,7 @@ use quorate_protocol::{
     boxed,
     change::Change,
     code::Code,
+    encoding,
     grant::Access,
     id::MetaIndex,
     message::Tokens,
@@ -243,7 +244,7 @@ impl Admin<'_> {
         // Filter out the placeholder token that keeps the gateways closed when no real token is
         // left.
         let read = || {
-            let tokens = postcard::from_bytes::<Vec<Token>>(&list);
+            let tokens = encoding::from_bytes::<Vec<Token>>(&list);
             tokens.map(|tokens| tokens.into_iter().filter(|token| !token.is_lock()).collect())
         };
         let tokens = (reply.edition != edition).then(read).transpose();

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream::FuturesUnordered};
 use quorate_protocol::{
     definition::{Checkpoint, Cursor, Progress, Runs},
+    encoding,
     id::{NodeId, Sequence},
     message::{
         ArrivedTimes, ArrivedTimesList, Handover, KeepTurn, ListArrivedTimes, ReadCheckpoint,
@@ -38,8 +39,8 @@ impl Admin<'_> {
     ) -> impl Stream<Item = (NodeId, TurnKept)> + Unpin + use<> {
         let request = |node| {
             let payload = match handovers.get(&node) {
-                Some(handover) => postcard::to_allocvec(&(progress, handover)),
-                None => postcard::to_allocvec(progress),
+                Some(handover) => encoding::to_vec(&(progress, handover)),
+                None => encoding::to_vec(progress),
             };
             (KeepTurn { runner }, payload.unwrap_or_default().into())
         };
@@ -55,7 +56,7 @@ impl Admin<'_> {
     ) -> impl Stream<Item = (NodeId, Sequence, Handover)> + Unpin + use<> {
         let answers = self.ask_all(|_| (ReadHandover {}, Bytes::new()), timeout);
         answers.map(|(node, read, payload)| {
-            (node, read.sequence, postcard::from_bytes(&payload).unwrap_or_default())
+            (node, read.sequence, encoding::from_bytes(&payload).unwrap_or_default())
         })
     }
 
@@ -67,7 +68,7 @@ impl Admin<'_> {
         let meta_index = self.core.topology.map().index;
         let answers = self.ask_all(|_| (ReadCheckpoint { meta_index }, Bytes::new()), timeout);
         answers
-            .filter_map(|(_, _, payload)| std::future::ready(postcard::from_bytes(&payload).ok()))
+            .filter_map(|(_, _, payload)| std::future::ready(encoding::from_bytes(&payload).ok()))
     }
 
     /// Lists, for each node, the times of the rows that it has received since its position in
@@ -83,7 +84,7 @@ impl Admin<'_> {
             (ListArrivedTimes { after }, Bytes::new())
         };
         self.ask_all(request, timeout).filter_map(|(node, list, payload)| {
-            std::future::ready(postcard::from_bytes(&payload).ok().map(|times| (node, list, times)))
+            std::future::ready(encoding::from_bytes(&payload).ok().map(|times| (node, list, times)))
         })
     }
 

@@ -10,6 +10,7 @@ use std::{
 use bytes::Bytes;
 use quorate_protocol::{
     consistency::Level,
+    encoding,
     id::NodeId,
     message::TagMatch,
     pattern,
@@ -220,7 +221,7 @@ pub(super) fn compile(selection: Selection, more: usize) -> Result<Evaluator, Qu
 
 /// The encoded size of a part of a request, in bytes.
 pub(super) fn encoded_bytes(part: &impl Serialize) -> usize {
-    postcard::to_allocvec(part).map_or(MAX_QUERY_BYTES, |bytes| bytes.len())
+    encoding::to_vec(part).map_or(MAX_QUERY_BYTES, |bytes| bytes.len())
 }
 
 fn check_tag(tag: &TagMatch) -> Result<(), QueryError> {

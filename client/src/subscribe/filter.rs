@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_protocol::{
     batch::EncodedBatch,
+    encoding,
     message::FollowMatching,
     point::key::escape_measurement,
     select::{Condition, Matcher},
@@ -24,7 +25,7 @@ pub(super) fn compile(condition: &Condition) -> Result<Matcher, QueryError> {
         return Err(QueryError::FieldInSubscription { field });
     }
 
-    let bytes = postcard::to_allocvec(condition).map_or(usize::MAX, |encoded| encoded.len());
+    let bytes = encoding::to_vec(condition).map_or(usize::MAX, |encoded| encoded.len());
     if bytes > FollowMatching::MAX_CONDITION_BYTES {
         return Err(QueryError::SubscriptionTooLarge { bytes });
     }

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     batch::Batch,
     code::Code,
+    encoding::{self, EncodingError},
     id::{DatabaseId, PolicyId},
     message::ListDrops,
 };
@@ -43,10 +44,10 @@ impl DroppedNames {
     /// Reads the answer to [`ListDrops`] for a write to this policy. The answer has two lists: the
     /// names dropped in the whole database, and those dropped in single policies. Nodes of earlier
     /// releases send only the first list.
-    fn decode(payload: &[u8], policy: PolicyId) -> postcard::Result<Self> {
-        let (mut names, rest): (BTreeSet<_>, _) = postcard::take_from_bytes(payload)?;
+    fn decode(payload: &[u8], policy: PolicyId) -> Result<Self, EncodingError> {
+        let (mut names, rest): (BTreeSet<_>, _) = encoding::take_from_bytes(payload)?;
         if !rest.is_empty() {
-            let in_policies: Vec<(PolicyId, Bytes, Option<Bytes>)> = postcard::from_bytes(rest)?;
+            let in_policies: Vec<(PolicyId, Bytes, Option<Bytes>)> = encoding::from_bytes(rest)?;
             let own = in_policies.into_iter().filter(|(of, ..)| *of == policy);
             names.extend(own.map(|(_, measurement, field)| (Some(measurement), field)));
         }

@@ -3,7 +3,7 @@
 //! Invariant: every error has a wire error code and says what to do next. The result of an applied
 //! change is not an error but a [`quorate_protocol::change::Outcome`].
 
-use quorate_protocol::{code::Code, id::NodeId};
+use quorate_protocol::{code::Code, encoding::EncodingError, id::NodeId};
 
 use super::Peer;
 use crate::lmdb::EnvError;
@@ -146,7 +146,7 @@ pub enum StoreError {
         /// Which record.
         what: &'static str,
         /// The error of the codec.
-        source: postcard::Error,
+        source: EncodingError,
     },
     /// Written by another version of the software.
     #[error("metadata format {found} is not supported: this version reads {expected}")]

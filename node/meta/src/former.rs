@@ -99,7 +99,7 @@ impl Former {
         let mut range = empty.clone();
         let mut bytes = 0;
         for allowed in self.holders() {
-            let size = postcard::experimental::serialized_size(&allowed).unwrap_or_default();
+            let size = postcard::serialized_size(&allowed).unwrap_or_default();
             if bytes > 0 && bytes + size > most_bytes {
                 let from = Some(allowed.holder.clone());
                 ranges.push(LostAccess { to: from.clone(), ..range });

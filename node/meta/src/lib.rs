@@ -580,7 +580,7 @@ impl Meta {
             Change::Restore { step: RestoreStep::Finish { .. } } => self.config.finish_bytes(),
             _ => self.config.command_bytes,
         };
-        let size = postcard::experimental::serialized_size(command);
+        let size = postcard::serialized_size(command);
         match size {
             Ok(bytes) if bytes <= limit as usize => Ok(()),
             Ok(bytes) => Err(MetaError::TooLarge { bytes, limit }),

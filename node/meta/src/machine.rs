@@ -14,6 +14,7 @@ use openraft::{
 use quorate_protocol::{
     change::Outcome,
     deletion::Deletion,
+    encoding,
     map::{ClusterMap, MapDelta},
 };
 use serde::de::DeserializeOwned;
@@ -143,7 +144,7 @@ fn next_part<T: DeserializeOwned + Default>(rest: &mut &[u8]) -> Result<T, Store
     if rest.is_empty() {
         return Ok(T::default());
     }
-    let taken = postcard::take_from_bytes(rest);
+    let taken = encoding::take_from_bytes(rest);
     let (part, behind) = taken.map_err(|source| StoreError::Codec { what: "snapshot", source })?;
     *rest = behind;
     Ok(part)

@@ -15,6 +15,7 @@ use std::{
 use bytes::Bytes;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
+    encoding,
     id::MetaIndex,
     map::{ClusterMap, MapChange, MapDelta, MapUpdate},
 };
@@ -206,7 +207,7 @@ enum WholeRef<'a> {
 
 pub(super) fn encode(update: &impl Serialize) -> Bytes {
     // A map is plain data: encoding fails only where memory does.
-    postcard::to_allocvec(update).map(Bytes::from).unwrap_or_default()
+    encoding::to_vec(update).map(Bytes::from).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -20,7 +20,11 @@ use openraft::{
         AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
     },
 };
-use quorate_protocol::{id::NodeId, map::ClusterMap};
+use quorate_protocol::{
+    encoding::{self, EncodingError},
+    id::NodeId,
+    map::ClusterMap,
+};
 use quorate_transport::{backoff::Backoff, env::BoxFuture};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::watch, task::JoinSet, time::Instant};
@@ -253,7 +257,7 @@ impl PeerRoute {
         request: &Q,
         ttl: Duration,
     ) -> impl Future<Output = Result<A, CallError>> + Send + 'static + use<Q, A> {
-        let payload = postcard::to_allocvec(request).map_err(CallError::Codec);
+        let payload = encoding::to_vec(request).map_err(CallError::Codec);
         let peer = Peer {
             id: self.target,
             addr: match self.map.borrow().node(self.target) {
@@ -268,7 +272,7 @@ impl PeerRoute {
                 .await
                 .map_err(|_| CallError::TimedOut)?
                 .map_err(CallError::Transport)?;
-            postcard::from_bytes(&answer).map_err(CallError::Codec)
+            encoding::from_bytes(&answer).map_err(CallError::Codec)
         }
     }
 
@@ -289,7 +293,7 @@ pub(super) enum CallError {
     #[error("no answer in time")]
     TimedOut,
     #[error("malformed: {0}")]
-    Codec(postcard::Error),
+    Codec(EncodingError),
 }
 
 impl From<CallError> for RpcError {

@@ -34,6 +34,7 @@ use heed::{RoTxn, RwTxn};
 use quorate_protocol::{
     cold::ColdSort,
     definition::DefinitionKey,
+    encoding,
     id::{DatabaseId, DeletionId, FieldId, MetaIndex, PolicyId, ShardId},
     map::{ClusterMap, MapChange, MapDelta, NextIds, Wishes},
 };
@@ -314,7 +315,7 @@ fn of_policy_field(policy: PolicyId, field: FieldId) -> Vec<u8> {
 
 fn of_definition(key: &DefinitionKey) -> Vec<u8> {
     // A key is plain data: encoding fails only where memory does.
-    postcard::to_extend(key, vec![DEFINITION_TAG]).unwrap_or_default()
+    encoding::to_extend(key, vec![DEFINITION_TAG]).unwrap_or_default()
 }
 
 fn of_shard(kind: u8, shard: ShardId) -> Vec<u8> {

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use openraft::{Snapshot, raft::AppendEntriesResponse};
+use quorate_protocol::encoding;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
@@ -51,11 +52,11 @@ pub(super) async fn serve(
 }
 
 fn decode<T: DeserializeOwned>(what: &'static str, payload: &[u8]) -> Result<T, MetaError> {
-    postcard::from_bytes(payload).map_err(|_| MetaError::Malformed { what })
+    encoding::from_bytes(payload).map_err(|_| MetaError::Malformed { what })
 }
 
 fn encode<T: Serialize>(answer: &T) -> Result<Bytes, MetaError> {
-    match postcard::to_allocvec(answer) {
+    match encoding::to_vec(answer) {
         Ok(bytes) => Ok(bytes.into()),
         Err(_) => Err(MetaError::Malformed { what: "answer" }),
     }

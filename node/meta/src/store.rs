@@ -18,6 +18,7 @@ use heed::{
     byteorder::BE,
     types::{Bytes, Str, U64},
 };
+use quorate_protocol::encoding;
 use quorate_segment::disk::{Disk, SystemDisk, directory_of};
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -280,7 +281,7 @@ impl MetaStore {
 
 /// A value as it is stored: the crc32 of its encoding, then the encoding.
 pub(super) fn seal<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, StoreError> {
-    let record = postcard::to_extend(value, vec![0; 4])
+    let record = encoding::to_extend(value, vec![0; 4])
         .map_err(|source| StoreError::Codec { what, source })?;
     Ok(write_checksum(record))
 }
@@ -313,7 +314,7 @@ pub(super) fn unseal_part<'r, T: DeserializeOwned>(
     if crc32fast::hash(body) != u32::from_le_bytes(*head) {
         return Err(corrupt);
     }
-    postcard::take_from_bytes(body).map_err(|source| StoreError::Codec { what, source })
+    encoding::take_from_bytes(body).map_err(|source| StoreError::Codec { what, source })
 }
 
 #[cfg(test)]

@@ -502,7 +502,7 @@ async fn what_cannot_be_read_is_refused_before_raft_sees_it() {
         meta: command::SnapshotMeta::default(),
         data: Bytes::from_static(b"not a map"),
     };
-    let message = postcard::to_allocvec(&message).unwrap();
+    let message = postcard::to_vec(&message).unwrap();
     let answer = meta.serve(RaftOp::Snapshot, &message).await;
     assert!(matches!(answer, Err(MetaError::Malformed { .. })));
     let large = Change::CreateGroups {

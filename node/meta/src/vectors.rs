@@ -340,7 +340,7 @@ fn plain_policy() -> PolicySpec {
 fn changes_are_encoded_as_specified() {
     for (name, change) in changes() {
         let bytes = vector("change", name).bytes;
-        assert_eq!(postcard::to_allocvec(&change).unwrap(), bytes, "{name}");
+        assert_eq!(postcard::to_vec(&change).unwrap(), bytes, "{name}");
         let (read, rest) = postcard::take_from_bytes::<Change>(&bytes).unwrap();
         assert_eq!((read, rest), (change, &[][..]), "{name}");
     }
@@ -432,7 +432,7 @@ fn commands_and_snapshots_are_encoded_as_specified() {
         change: Change::RemoveNode { node: NodeId(300) },
     };
     let bytes = vector("command", "command").bytes;
-    assert_eq!(postcard::to_allocvec(&command).unwrap(), bytes);
+    assert_eq!(postcard::to_vec(&command).unwrap(), bytes);
     assert_eq!(postcard::from_bytes::<LogCommand>(&bytes).unwrap(), command);
 
     let bytes = vector("snapshot", "snapshot-all-parts").bytes;

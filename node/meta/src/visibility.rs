@@ -5,6 +5,7 @@
 
 use quorate_certs::{Identity, Role};
 use quorate_protocol::{
+    encoding,
     grant::{ClientGrants, OTHERS},
     id::DatabaseId,
     map::{ClusterMap, MapUpdate},
@@ -47,7 +48,7 @@ pub fn visible(mut news: News, identity: &Identity) -> News {
                 // `map`, because decoding a large map is slow.
                 if update.first() == Some(&0) {
                     *update = whole(map, Some(limits), news.has_schemas);
-                } else if let Ok(MapUpdate::Delta(mut delta)) = postcard::from_bytes(update) {
+                } else if let Ok(MapUpdate::Delta(mut delta)) = encoding::from_bytes(update) {
                     delta.changes.retain(|change| {
                         change.database().is_none_or(|database| sees(limits, database))
                     });

@@ -23,6 +23,7 @@ use futures_util::FutureExt;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
+    encoding::{self, EncodingError},
     id::{NodeId, ShardId, Version},
     message::{ArrivalList, Arrivals},
 };
@@ -487,16 +488,16 @@ async fn arrivals(
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     // A map travels as a list of pairs.
     let payload =
-        postcard::to_stdvec(&cursors).map_err(|error| malformed(&anti_entropy.cx, &error))?;
+        encoding::to_vec(&cursors).map_err(|error| malformed(&anti_entropy.cx, &error))?;
     let request = Arrivals { meta_index: anti_entropy.cx.routing.index() };
     let (head, list) =
         connection.exchange(&request, Bytes::from(payload), deadline, MAX_ANSWER_BYTES).await?;
     let unreadable = |error| malformed(&anti_entropy.cx, &error);
-    let (list, report) = postcard::from_bytes(&list).map_err(unreadable)?;
+    let (list, report) = encoding::from_bytes(&list).map_err(unreadable)?;
     Ok((head, list, report))
 }
 
-fn malformed(cx: &NodeContext, error: &postcard::Error) -> RequestError {
+fn malformed(cx: &NodeContext, error: &EncodingError) -> RequestError {
     RequestError::Failure(cx.failure(Code::Malformed, error.to_string()))
 }
 

@@ -7,7 +7,11 @@
 
 use std::ops::Deref;
 
-use quorate_protocol::{id::NodeId, message::Standing};
+use quorate_protocol::{
+    encoding::{self, EncodingError},
+    id::NodeId,
+    message::Standing,
+};
 
 /// A member's report of how up to date its metadata log is. `author` is the leader that wrote the
 /// last log entry, or `None` if the member has not reported its log.
@@ -40,16 +44,16 @@ impl RaftLogReport {
 
 /// Encodes the reports as the payload of a `Recovery` message. The leaders' ids come in a second
 /// list at the end.
-pub(super) fn encode(reports: &[RaftLogReport]) -> postcard::Result<Vec<u8>> {
+pub(super) fn encode(reports: &[RaftLogReport]) -> Result<Vec<u8>, EncodingError> {
     let (standings, authors): (Vec<&Standing>, Vec<Option<NodeId>>) =
         reports.iter().map(|report| (&report.standing, report.author)).unzip();
-    postcard::to_stdvec(&(standings, authors))
+    encoding::to_vec(&(standings, authors))
 }
 
 /// Decodes the report of `node` from the payload of a `Recovery` message.
 pub(super) fn decode(payload: &[u8], node: NodeId) -> Option<RaftLogReport> {
     let (standings, authors): (Vec<Standing>, Vec<Option<NodeId>>) =
-        postcard::from_bytes(payload).ok()?;
+        encoding::from_bytes(payload).ok()?;
     let (at, standing) =
         standings.into_iter().enumerate().find(|(_, standing)| standing.node == node)?;
     Some(RaftLogReport { standing, author: authors.get(at).copied().flatten() })
@@ -86,6 +90,6 @@ mod tests {
         let new = report(4, 2, 10);
         let payload = encode(std::slice::from_ref(&new)).unwrap();
         assert_eq!(decode(&payload, NodeId(7)).unwrap().author, Some(NodeId(2)));
-        assert_eq!(postcard::from_bytes::<Vec<Standing>>(&payload).unwrap()[0], new.standing);
+        assert_eq!(encoding::from_bytes::<Vec<Standing>>(&payload).unwrap()[0], new.standing);
     }
 }

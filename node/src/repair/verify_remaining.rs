@@ -21,6 +21,7 @@ use futures_util::future::join_all;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
+    encoding,
     id::{Epoch, NodeId, ShardId},
     map::{ClusterMap, NewMove},
     message::{MarkInfo, Marks, MoveProgress, Verify},
@@ -168,7 +169,7 @@ impl RepairService {
         let answer = connection.exchange(&Marks {}, Bytes::new(), deadline, MARKS_BYTES).await;
         let (_, list) = answer.map_err(|error| error.to_string())?;
         let marks: Vec<MarkInfo> =
-            postcard::from_bytes(&list).map_err(|error| error.to_string())?;
+            encoding::from_bytes(&list).map_err(|error| error.to_string())?;
         let damaged = (shard, owner, MarkReason::Damaged.code() as u32);
         Ok(marks.iter().any(|mark| (mark.shard, mark.owner, mark.reason) == damaged))
     }

@@ -15,6 +15,7 @@ use quorate_protocol::{
     change::Change,
     code::Code,
     deletion::{Deletion, DeletionRequest, Reach},
+    encoding,
     grant::Access,
     id::{MetaIndex, NodeId, Version},
     map::ClusterMap,
@@ -44,7 +45,7 @@ impl NodeServices {
         // has got.
         let timeout = Duration::from_millis(body.deadline_ms.into()).min(MAX_TIMEOUT);
         let deadline = Instant::now() + timeout * 9 / 10;
-        let request: DeletionRequest = postcard::from_bytes(payload)
+        let request: DeletionRequest = encoding::from_bytes(payload)
             .map_err(|error| self.cx.failure(Code::Malformed, error.to_string()))?;
         request.check().map_err(|error| self.cx.failure(Code::Invalid, error.to_string()))?;
         // An older map could lack a member that has accepted values.

@@ -10,6 +10,7 @@ use futures_util::TryFutureExt;
 use quorate_protocol::{
     change::Change,
     code::Code,
+    encoding,
     frame::{Frame, FrameError, Message},
     id::{ClusterId, NodeId},
     message::{
@@ -165,7 +166,7 @@ pub(super) async fn dispatch(
             Ok(answer)
         }),
         Delete::OP => answer!(Delete, |body| async move {
-            let request = postcard::from_bytes(&payload).ok();
+            let request = encoding::from_bytes(&payload).ok();
             let action = request.map(|request| describe::deletion(&work.cx.meta.map(), &request));
             let entry = AuditEntry::begin(peer, action);
             Ok((entry.end(work.delete(body, &payload).await)?, Bytes::new()))
@@ -236,7 +237,7 @@ pub(super) async fn dispatch(
             )
         }
         Shards::OP => answer!(Shards, |_body| async move {
-            let list = postcard::to_stdvec(&work.shard_states().await);
+            let list = encoding::to_vec(&work.shard_states().await);
             let list = list.map_err(|why| work.cx.failure(Code::Internal, why.to_string()))?;
             Ok((ShardList {}, list.into()))
         }),

@@ -9,6 +9,7 @@
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    encoding,
     grant::Access,
     id::DatabaseId,
     map::ClusterMap,
@@ -51,7 +52,7 @@ impl NodeServices {
         mut reply: ReplySink,
     ) {
         let bytes_of = |condition| {
-            let texts = postcard::to_allocvec(condition).map_or(0, |encoded| encoded.len());
+            let texts = encoding::to_vec(condition).map_or(0, |encoded| encoded.len());
             texts + condition_bytes(condition)
         };
         match self.feeds.enter(request.shards.len(), condition.as_ref().map_or(0, bytes_of)) {

@@ -14,6 +14,7 @@ use quorate_certs::{Identity, Role};
 use quorate_protocol::{
     change::Change,
     code::Code,
+    encoding,
     frame::{Frame, FrameError, Message},
     grant::Access,
     hello::OLDEST_MINOR,
@@ -176,7 +177,7 @@ impl NodeServices {
         let list = if all { map.grants.iter().collect() } else { Vec::new() };
         let own = map.limits(peer.identity.name()).filter(|_| !all);
         let list: Vec<_> = list.into_iter().chain(own).collect();
-        let list = postcard::to_allocvec(&list);
+        let list = encoding::to_vec(&list);
         let list = list.map_err(|why| self.cx.failure(Code::Internal, why.to_string()))?;
         Ok((GrantList { index: map.index }, list.into()))
     }

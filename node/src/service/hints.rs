@@ -8,6 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
+    encoding::{self, EncodingError},
     message::{
         Failure, HintAction, HintBatch, HintInfo, HintList, Hints, HintsDo, HintsDone, MarkInfo,
     },
@@ -121,7 +122,7 @@ impl NodeServices {
     }
 
     fn list<T: Serialize>(&self, list: &[T]) -> Result<Bytes, Failure> {
-        let encoded = postcard::to_stdvec(list);
+        let encoded = encoding::to_vec(list);
         encoded.map(Bytes::from).map_err(|why| self.cx.failure(Code::Internal, why.to_string()))
     }
 
@@ -131,10 +132,10 @@ impl NodeServices {
 }
 
 impl HintEntry {
-    fn new(seen: Seen, content: bool) -> postcard::Result<Self> {
+    fn new(seen: Seen, content: bool) -> Result<Self, EncodingError> {
         let info = info_of(&seen);
         let batch = if content && info.batch.is_some() { seen.bytes } else { Bytes::new() };
-        Ok(Self { info: postcard::to_stdvec(&info)?, batch })
+        Ok(Self { info: encoding::to_vec(&info)?, batch })
     }
 
     fn put(&self, payload: &mut BytesMut) {

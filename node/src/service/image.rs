@@ -19,6 +19,7 @@ use bytes::Bytes;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
+    encoding,
     id::ShardId,
     message::{
         BeginUpload, DescribeImage, Failure, IMAGE_PIECE, ImageDescribed, ImageInstalled,
@@ -224,7 +225,7 @@ impl NodeServices {
 
         let metadata = Metadata::of(map).with_query_states(map, self.cx.version_now().0);
 
-        let payload = postcard::to_allocvec(&(
+        let payload = encoding::to_vec(&(
             &metadata,
             &map.not_whole,
             &metadata.schemas,

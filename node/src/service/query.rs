@@ -29,6 +29,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
     deletion::Predicate,
+    encoding,
     id::{Epoch, MetaIndex, ShardId},
     message::{Failure, TagMatch},
     pattern::{PatternError, compile},
@@ -219,7 +220,7 @@ impl EncodedCondition {
     fn new(condition: &Condition) -> Self {
         // Encoding cannot fail for a condition that was just decoded. If it did, decoding the empty
         // bytes would report an error.
-        let bytes = postcard::to_stdvec(condition).unwrap_or_default().into();
+        let bytes = encoding::to_vec(condition).unwrap_or_default().into();
         Self { bytes, compiled_bytes: condition_bytes(condition) }
     }
 
@@ -229,7 +230,7 @@ impl EncodedCondition {
     }
 
     fn decode(&self) -> Result<Condition, String> {
-        postcard::from_bytes(&self.bytes).map_err(|error| error.to_string())
+        encoding::from_bytes(&self.bytes).map_err(|error| error.to_string())
     }
 }
 

@@ -8,6 +8,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    encoding,
     id::NodeId,
     message::{Failure, Recheck, Rechecked, Repair, RepairMode, Repaired},
 };
@@ -100,7 +101,7 @@ impl NodeServices {
 
         let failed_owners = match done {
             Ok(Ok(failed_owners)) => {
-                postcard::to_stdvec(&failed_owners).map_err(|why| why.to_string())
+                encoding::to_vec(&failed_owners).map_err(|why| why.to_string())
             }
             Ok(Err(failure)) => return reply.fail(failure).await,
             Err(_) => Err("the request's task failed".to_owned()),

@@ -14,6 +14,7 @@ use quorate_certs::{Identity, Role};
 use quorate_protocol::{
     code::Code,
     cold::ColdSort,
+    encoding::{self, EncodingError},
     id::{NodeId, ShardId},
     message::{Failure, Lacking, Member, MemberReport, Survey},
 };
@@ -54,7 +55,7 @@ impl NodeServices {
             }
         }
 
-        let broken = |why: postcard::Error| self.cx.failure(Code::Internal, why.to_string());
+        let broken = |why: EncodingError| self.cx.failure(Code::Internal, why.to_string());
         let own = Member::answered(&self.report().await).map_err(broken)?;
         let mut members = asked.join_all().await;
         members.push(own);
@@ -62,7 +63,7 @@ impl NodeServices {
             members = members.into_iter().map(without_texts).collect();
         }
         members.cold_sort_by_key(|member| member.node);
-        postcard::to_stdvec(&members).map(Bytes::from).map_err(broken)
+        encoding::to_vec(&members).map(Bytes::from).map_err(broken)
     }
 
     fn may_read_all(&self, asker: &Identity) -> bool {
@@ -140,7 +141,7 @@ async fn request_report(
     let request = Survey { deadline_ms, forwarded: true };
     let answer = connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER_BYTES).await;
     let (_, payload) = answer.map_err(|error| error.to_string())?;
-    let members: Result<Vec<Member>, _> = postcard::from_bytes(&payload);
+    let members: Result<Vec<Member>, _> = encoding::from_bytes(&payload);
     let members = members.map_err(|error| format!("its answer cannot be read: {error}"))?;
     let own = members.into_iter().find(|member| member.node == node);
     own.ok_or_else(|| "its response describes a different node".to_owned())

@@ -18,6 +18,7 @@ use quorate_protocol::{
     change::Change,
     code::Code,
     cold::ColdSort,
+    encoding,
     grant::Access,
     map::ClusterMap,
     message::{Failure, Propose, TokenList, Tokens},
@@ -42,7 +43,7 @@ impl NodeServices {
     ) -> Result<(TokenList, Bytes), Failure> {
         let snapshot = self.cx.snapshot_for(request.meta_index).await;
         let map = &snapshot.map_err(|code| self.cx.failure(code, ""))?.map;
-        let list = postcard::to_allocvec(&visible_tokens(map, &peer.identity));
+        let list = encoding::to_vec(&visible_tokens(map, &peer.identity));
         let list = list.map_err(|why| self.cx.failure(Code::Internal, why.to_string()))?;
         // The edition is a hash of the list. It is never 0, because a peer sends 0 when it has no
         // list.

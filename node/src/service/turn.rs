@@ -17,6 +17,7 @@ use quorate_protocol::{
     code::Code,
     cold::ColdSort,
     definition::{Progress, Runs},
+    encoding,
     id::Sequence,
     map::ClusterMap,
     message::{
@@ -115,7 +116,7 @@ impl NodeServices {
     /// Renews the turn if the asking gateway has it, and keeps its progress and handover. Any
     /// gateway learns when the turn ends.
     pub(super) fn keep_turn(&self, request: KeepTurn, payload: &[u8]) -> Result<TurnKept, Failure> {
-        let (progress, handover) = postcard::take_from_bytes(payload)
+        let (progress, handover) = encoding::take_from_bytes(payload)
             .map_err(|why| self.cx.failure(Code::Malformed, why.to_string()))?;
         let map = self.cx.meta.map();
         let now_ns = self.cx.clocks.now();

@@ -14,6 +14,7 @@ use quorate_certs::{Identity, Role};
 use quorate_protocol::{
     change::Change,
     code::Code,
+    encoding,
     frame::{Frame, FrameError},
     message::{
         self,
@@ -245,7 +246,7 @@ pub fn rule(request: &Frame) -> Result<&'static Rule, Denied> {
     // Only the variant number is needed. But decode the whole change, so that a malformed change
     // gets the same error whatever role its sender has.
     Change::decode(&request.payload).map_err(FrameError::from)?;
-    let number = postcard::take_from_bytes::<u32>(&request.payload).map_err(FrameError::from)?.0;
+    let number = encoding::take_from_bytes::<u32>(&request.payload).map_err(FrameError::from)?.0;
     CHANGES.iter().find(|rule| u32::from(rule.number) == number).ok_or(Denied::Nobody)
 }
 

@@ -22,6 +22,7 @@ use quorate_protocol::{
     change::Change,
     code::Code,
     cold::ColdSort,
+    encoding,
     id::{FieldId, GroupId, MetaIndex, PolicyId},
     map::{ClusterMap, Database, DeleteReason, ForgetStep, Policy},
     message::{Failure, RaftRole, SearchFields},
@@ -218,7 +219,7 @@ impl FieldGc {
             )
             .await;
             let (_, unused) = answer.map_err(|error| failed(error.to_string()))?;
-            fields = postcard::from_bytes(&unused).map_err(|error| failed(error.to_string()))?;
+            fields = encoding::from_bytes(&unused).map_err(|error| failed(error.to_string()))?;
         }
         Ok(fields)
     }

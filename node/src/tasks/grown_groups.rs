@@ -16,6 +16,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_protocol::{
+    encoding,
     growth::{MARGIN, WEEK, allowed_end},
     id::{GroupId, NodeId, ShardId},
     map::{ClusterMap, Group, Policy},
@@ -114,7 +115,7 @@ async fn report(cx: &NodeContext, node: NodeId, shards: Vec<ShardId>) -> Option<
     let connection = cx.connection(node)?;
     let (_, states) =
         connection.exchange(&Shards {}, Bytes::new(), deadline, max_bytes).await.ok()?;
-    let states: Vec<ShardState> = postcard::from_bytes(&states).ok()?;
+    let states: Vec<ShardState> = encoding::from_bytes(&states).ok()?;
     let sizes = states
         .into_iter()
         .map(|state| (state.shard, state.bytes + state.fresh_bytes, state.series));

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_protocol::{
     code::Code,
+    encoding,
     id::NodeId,
     map::ClusterMap,
     message::{Failure, Load, ReadLoad},
@@ -82,6 +83,6 @@ impl MoveCoordinator {
         let connection = self.cx.connection(node)?;
         let answer =
             connection.exchange(&ReadLoad {}, Bytes::new(), deadline, MAX_LOAD_BYTES).await;
-        Some((node, postcard::from_bytes(&answer.ok()?.1).ok()?))
+        Some((node, encoding::from_bytes(&answer.ok()?.1).ok()?))
     }
 }

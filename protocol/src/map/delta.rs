@@ -26,6 +26,7 @@ use crate::token::Token;
 use crate::{
     cold::ColdSort,
     definition::{Checkpoint, Definition, DefinitionKey, Runs},
+    encoding::{self, EncodingError},
 };
 
 /// The difference between the maps at two indexes.
@@ -215,7 +216,7 @@ pub enum MapUpdate {
 pub enum UpdateError {
     /// The bytes do not decode as map updates.
     #[error("map update cannot be read: {0}")]
-    Encoding(#[from] postcard::Error),
+    Encoding(#[from] EncodingError),
     /// The delta does not start at the map's index, so some updates are missing.
     #[error("the cluster map is at index {have}, but its update starts at {from}")]
     Gap {
@@ -241,7 +242,7 @@ pub fn apply_updates(
     let mut newest = None::<Arc<ClusterMap>>;
     let mut took_whole = false;
     while !encoded.is_empty() {
-        let (update, rest) = postcard::take_from_bytes::<MapUpdate>(encoded)?;
+        let (update, rest) = encoding::take_from_bytes::<MapUpdate>(encoded)?;
         encoded = rest;
 
         let current = newest.as_ref().unwrap_or(map);

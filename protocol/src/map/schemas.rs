@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClusterMap, Database, Field, Measurement};
 use crate::{
+    encoding,
     id::{DatabaseId, FieldId, GroupId, MetaIndex, NodeId, PolicyId},
     schema::{FIELD_BYTES, MEASUREMENT_BYTES},
 };
@@ -190,7 +191,7 @@ impl ClusterMap {
         let shards =
             groups.filter(|group| group.id < inventory.next_group).flat_map(|group| &group.shards);
         let epochs: Vec<_> = shards.map(|shard| (shard.id, shard.epoch)).collect();
-        crate::hash::series_hash(&postcard::to_allocvec(&epochs).unwrap_or_default())
+        crate::hash::series_hash(&encoding::to_vec(&epochs).unwrap_or_default())
     }
 }
 

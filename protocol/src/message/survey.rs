@@ -10,7 +10,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{Comparisons, NodeStatus, ShardState};
-use crate::id::{MetaIndex, NodeId, ShardId};
+use crate::{
+    encoding::{self, EncodingError},
+    id::{MetaIndex, NodeId, ShardId},
+};
 
 /// Asks a node for the state of all members, which it collects from them. Op `0x0055`, on its own
 /// stream.
@@ -157,26 +160,26 @@ impl Member {
     ///
     /// # Errors
     /// If something cannot be encoded.
-    pub fn answered(report: &MemberReport) -> postcard::Result<Self> {
-        let mut status = postcard::to_allocvec(&report.status)?;
+    pub fn answered(report: &MemberReport) -> Result<Self, EncodingError> {
+        let mut status = encoding::to_vec(&report.status)?;
         if let Some(notices) = &report.notices {
-            status = postcard::to_extend(&(notices, &report.joining), status)?;
+            status = encoding::to_extend(&(notices, &report.joining), status)?;
             if let Some(memory) = &report.memory {
-                status = postcard::to_extend(memory, status)?;
+                status = encoding::to_extend(memory, status)?;
             }
         }
-        let mut shards = postcard::to_allocvec(&report.shards)?;
+        let mut shards = encoding::to_vec(&report.shards)?;
         if let Some(comparisons) = &report.comparisons {
-            shards = postcard::to_extend(comparisons, shards)?;
+            shards = encoding::to_extend(comparisons, shards)?;
         }
-        let mut lacking = postcard::to_allocvec(&report.lacking)?;
+        let mut lacking = encoding::to_vec(&report.lacking)?;
         let has_queues = !report.pending_bytes.is_empty() || !report.in_quarantine.is_empty();
         if has_queues || report.open_gateway.is_some() {
             lacking =
-                postcard::to_extend(&(&report.pending_bytes, &report.in_quarantine), lacking)?;
+                encoding::to_extend(&(&report.pending_bytes, &report.in_quarantine), lacking)?;
         }
         if let Some(open_gateway) = &report.open_gateway {
-            lacking = postcard::to_extend(open_gateway, lacking)?;
+            lacking = encoding::to_extend(open_gateway, lacking)?;
         }
         Ok(Self {
             node: report.status.node,
@@ -242,7 +245,7 @@ impl Member {
 /// Decodes the value at the start of `bytes`. Also returns the remaining bytes, which a later
 /// version may have appended.
 fn read<'a, T: DeserializeOwned>(what: &str, bytes: &'a [u8]) -> Result<(T, &'a [u8]), String> {
-    postcard::take_from_bytes(bytes).map_err(|error| format!("its {what} cannot be read: {error}"))
+    encoding::take_from_bytes(bytes).map_err(|error| format!("its {what} cannot be read: {error}"))
 }
 
 #[cfg(test)]
@@ -313,7 +316,7 @@ mod tests {
     #[test]
     fn a_member_that_does_not_count_its_quarantines_is_understood() {
         let earlier = MemberReport { in_quarantine: Vec::new(), open_gateway: None, ..report() };
-        let lacking = postcard::to_allocvec(&(&earlier.lacking, &earlier.pending_bytes)).unwrap();
+        let lacking = postcard::to_vec(&(&earlier.lacking, &earlier.pending_bytes)).unwrap();
         let member = Member { lacking: lacking.into(), ..Member::answered(&earlier).unwrap() };
         assert_eq!(member.report(), Ok(earlier));
     }
@@ -326,7 +329,7 @@ mod tests {
             *part = [&part[..], &[1, 2, 3]].concat().into();
         }
         let list = [later, Member::silent(NodeId(4), "down")];
-        let bytes = postcard::to_allocvec(&list[..]).unwrap();
+        let bytes = postcard::to_vec(&list[..]).unwrap();
         let read: Vec<Member> = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(read[0].report(), Ok(report()));
         assert_eq!(read[1].node, NodeId(4));

@@ -231,8 +231,7 @@ fn answer(evaluator: &Evaluator, table: &Table, step: usize, split: bool) -> Opt
 fn continued(mut selection: Selection, table: &Table, step: usize, bytes: usize) -> Whole {
     let mut whole = Whole::default();
     loop {
-        let sent: Selection =
-            postcard::from_bytes(&postcard::to_stdvec(&selection).unwrap()).unwrap();
+        let sent: Selection = postcard::from_bytes(&postcard::to_vec(&selection).unwrap()).unwrap();
         assert_eq!(sent, selection);
 
         let evaluator = Evaluator::new(sent).unwrap().cut_after(bytes);
@@ -386,7 +385,7 @@ fn a_condition_beyond_a_limit_is_refused() {
     let nested =
         |levels| (1..levels).fold(Condition::default(), |inner, _| Condition::Any(vec![inner]));
     let travels = |condition: &Condition| {
-        postcard::from_bytes::<Condition>(&postcard::to_stdvec(condition).unwrap()).is_ok()
+        postcard::from_bytes::<Condition>(&postcard::to_vec(condition).unwrap()).is_ok()
     };
     assert!(travels(&nested(MAX_DEPTH)) && Matcher::new(&nested(MAX_DEPTH)).is_ok());
     assert!(!travels(&nested(MAX_DEPTH + 1)));

@@ -25,7 +25,7 @@ fn the_lists_in_the_vectors_of_hints_say_what_is_written_beside_them() {
             names: vec![Bytes::from_static(b"cpu")],
         }),
     };
-    let head = postcard::to_stdvec(&info).unwrap();
+    let head = postcard::to_vec(&info).unwrap();
     let length = (head.len() as u32).to_le_bytes();
     assert_eq!(hex(&[&length[..], &head, &[0; 4]].concat()), hex(HINT_ENTRY));
 
@@ -48,8 +48,8 @@ fn the_lists_in_the_vectors_of_hints_say_what_is_written_beside_them() {
     let payload = |name: &str| {
         cases().into_iter().find(|case| case.name == name).unwrap().frame.payload.to_vec()
     };
-    assert_eq!(postcard::to_stdvec(&[report].to_vec()).unwrap(), payload("hints-verified"));
-    assert_eq!(postcard::to_stdvec(&[mark].to_vec()).unwrap(), payload("mark-list"));
+    assert_eq!(postcard::to_vec(&[report].to_vec()).unwrap(), payload("hints-verified"));
+    assert_eq!(postcard::to_vec(&[mark].to_vec()).unwrap(), payload("mark-list"));
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn the_grants_in_the_vector_say_what_is_written_beside_them() {
     let case = cases().into_iter().find(|case| case.name == "grant-list").unwrap();
     let mut app = ClientGrants::nothing("app");
     app.set(DatabaseId(3), Access::READ);
-    assert_eq!(postcard::to_stdvec(&[app].to_vec()).unwrap(), case.frame.payload);
+    assert_eq!(postcard::to_vec(&[app].to_vec()).unwrap(), case.frame.payload);
 }
 
 #[test]
@@ -101,5 +101,5 @@ fn the_tokens_in_the_vector_say_what_is_written_beside_them() {
         databases: Vec::new(),
     };
     token.set(DatabaseId(3), Access::WRITE);
-    assert_eq!(hex(&postcard::to_stdvec(&[token].to_vec()).unwrap()), hex(TOKENS));
+    assert_eq!(hex(&postcard::to_vec(&[token].to_vec()).unwrap()), hex(TOKENS));
 }

@@ -9,6 +9,7 @@ use std::{pin::pin, time::Duration};
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    encoding,
     frame::MAX_PAYLOAD,
     id::{MetaIndex, ShardId},
     message::{Failure, Measure, Measured, Measures},
@@ -71,7 +72,7 @@ impl NodeServices {
                 Err(failure) => measures.failed.push((shard, failure.detail)),
             }
         }
-        let encoded = postcard::to_stdvec(&measures);
+        let encoded = encoding::to_vec(&measures);
         encoded.map(Bytes::from).map_err(|why| self.cx.failure(Code::Internal, why.to_string()))
     }
 

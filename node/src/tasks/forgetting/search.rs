@@ -13,6 +13,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    encoding,
     id::{FieldId, PolicyId, Sequence, ShardId},
     map::Policy,
     message::{Failure, FieldsSearched, SearchFields},
@@ -42,7 +43,7 @@ impl FieldGc {
         request: SearchFields,
         payload: Bytes,
     ) -> Result<(FieldsSearched, Bytes), Failure> {
-        let fields = postcard::from_bytes(&payload);
+        let fields = encoding::from_bytes(&payload);
         let fields = fields.map_err(|why| self.cx.failure(Code::Malformed, why.to_string()))?;
         let unused = self.unused_here(request, fields).await?;
         Ok((FieldsSearched {}, self.cx.encoded(&unused)?))

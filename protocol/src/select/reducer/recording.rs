@@ -10,7 +10,7 @@
 use bytes::Bytes;
 
 use super::{Reducer, Selector, TotalsByCell, add_to_cells};
-use crate::{rows::RowsRef, select::Condition};
+use crate::{encoding, rows::RowsRef, select::Condition};
 
 /// Describes which aggregates a query computes from the rows of each window. A node caches such
 /// aggregates as a `Recording`, and this is part of the cache key.
@@ -98,7 +98,7 @@ impl Reducer {
         let copy = |name: &Bytes| name[..].into();
         Some(Reduction {
             fields: read.filter(|name| self.evaluator.answers(name)).map(copy).collect(),
-            filters: postcard::to_allocvec(&filters).ok()?.into(),
+            filters: encoding::to_vec(&filters).ok()?.into(),
             tests: self.evaluator.tests(),
             sums: self.grouping.sums,
             selectors: self.grouping.selectors.clone(),

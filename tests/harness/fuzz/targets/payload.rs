@@ -4,7 +4,7 @@
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
-use postcard::{from_bytes, to_allocvec};
+use postcard::{from_bytes, to_vec};
 use quorate_protocol::{
     batch::{Column, EncodedBatch},
     deletion::{Deletion, DeletionRequest, Deletions, MEASUREMENT_KEY, Predicate},
@@ -93,7 +93,7 @@ fn selections() -> Vec<Vec<u8>> {
         };
         for selection in [plain, narrow] {
             let listed = Listed::TagValues(vec!["host".into()]);
-            seeds.push(to_allocvec(&(selection, Some(7_u64), 300_u16, listed)).unwrap());
+            seeds.push(to_vec(&(selection, Some(7_u64), 300_u16, listed)).unwrap());
         }
     }
     seeds
@@ -154,7 +154,7 @@ fn some_deletions() -> Vec<Deletion> {
 
 fn deletion_lists() -> Vec<Vec<u8>> {
     let all = some_deletions();
-    [&all[..1], &all[1..2], &all].map(|list| to_allocvec(list).unwrap()).into()
+    [&all[..1], &all[1..2], &all].map(|list| to_vec(list).unwrap()).into()
 }
 
 fn deletions(input: &[u8]) {
@@ -245,7 +245,7 @@ fn footprints() -> Vec<Vec<u8>> {
         let footprint = Footprint { measurements: vec![cpu], ..Footprint::default() };
         Measures { footprint, failed: vec![(ShardId(7), "damaged".to_owned())] }
     };
-    vec![to_allocvec(&Vec::from([0, 0, 3, 9].map(footprint))).unwrap()]
+    vec![to_vec(&Vec::from([0, 0, 3, 9].map(footprint))).unwrap()]
 }
 
 fn usage(input: &[u8]) {
@@ -264,9 +264,9 @@ fn some_lists() -> Vec<Vec<u8>> {
     let member = Member { failure: None, ..Member::silent(NodeId(1), "") };
     let member = Member { status: zeros.clone(), shards: zeros.clone(), lacking: zeros, ..member };
     vec![
-        to_allocvec(&(token, grants)).unwrap(),
-        to_allocvec(&member).unwrap(),
-        to_allocvec(&Metadata::of(&known_map())).unwrap(),
+        to_vec(&(token, grants)).unwrap(),
+        to_vec(&member).unwrap(),
+        to_vec(&Metadata::of(&known_map())).unwrap(),
         vec![1; 64],
     ]
 }
@@ -288,7 +288,7 @@ fn lists(input: &[u8]) {
     macro_rules! read_again {
         ($($entry:ty)*) => {$(
             if let Ok(entry) = from_bytes::<$entry>(input) {
-                let again: $entry = from_bytes(&to_allocvec(&entry).unwrap()).unwrap();
+                let again: $entry = from_bytes(&to_vec(&entry).unwrap()).unwrap();
                 assert_eq!(format!("{again:?}"), format!("{entry:?}"));
             }
         )*};

@@ -132,7 +132,7 @@ pub(super) fn history(commands: Vec<Change>) -> Vec<Arc<ClusterMap>> {
 }
 
 fn encode(old: &ClusterMap, new: &ClusterMap) -> Vec<u8> {
-    postcard::to_allocvec(&MapUpdate::Delta(MapDelta::between(old, new))).unwrap()
+    postcard::to_vec(&MapUpdate::Delta(MapDelta::between(old, new))).unwrap()
 }
 
 proptest! {
@@ -154,7 +154,7 @@ proptest! {
         prop_assert_eq!(newest.as_ref().unwrap_or(first), last);
         // A map that shares no parts with the other is compared by what it holds.
         let mut other: ClusterMap =
-            postcard::from_bytes(&postcard::to_allocvec(last.as_ref()).unwrap()).unwrap();
+            postcard::from_bytes(&postcard::to_vec(last.as_ref()).unwrap()).unwrap();
         other.grants = last.grants.iter().map(|grants| Arc::new(grants.as_ref().clone())).collect();
         other.not_whole = last.not_whole.iter().map(|record| Arc::new(record.as_ref().clone())).collect();
         other.tokens = last.tokens.iter().map(|token| Arc::new(token.as_ref().clone())).collect();

@@ -32,7 +32,7 @@ fn cut(map: &ClusterMap, who: &Identity) -> ClusterMap {
 /// Whether a minimal client can read an update. It knows the first nine kinds of change.
 fn is_released(update: &[u8]) -> bool {
     let MapUpdate::Delta(delta) = postcard::from_bytes(update).unwrap() else { return true };
-    delta.changes.iter().all(|change| postcard::to_allocvec(change).unwrap()[0] < 9)
+    delta.changes.iter().all(|change| postcard::to_vec(change).unwrap()[0] < 9)
 }
 
 proptest! {
