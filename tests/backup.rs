@@ -306,7 +306,7 @@ fn metadata_that_changes_during_a_backup_still_gives_a_snapshot_that_restores() 
         admin.drop_field(DATABASE, "m", "w").await.unwrap();
         put(&client, EPOCH, 0..2_000, 0).await;
         let deleting = async {
-            for time in 0.. {
+            for time in 0..i64::MAX {
                 let range = EPOCH + time * 1_000_000..=EPOCH + time * 1_000_000;
                 admin.delete(&DeleteQuery::all(DATABASE).range(range)).await.unwrap();
                 sleep(Duration::from_millis(100)).await;

@@ -225,7 +225,7 @@ impl ChangeFeeds {
         }
         // Another thread may have counted more meanwhile.
         let settle = |now: u64| Some(now.saturating_sub(estimated_bytes) + kept_bytes);
-        let _ = self.estimated_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, settle);
+        let _ = self.estimated_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, settle);
     }
 
     /// Records that the journal is synced up to `through`, so that followers may get those batches.

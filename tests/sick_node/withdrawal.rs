@@ -72,7 +72,7 @@ impl Scene {
         let client = self.client.clone();
         self.load.spawn(async move {
             let mut open = JoinSet::new();
-            for n in 1.. {
+            for n in 1..u64::MAX {
                 let client = client.clone();
                 open.spawn(async move {
                     let query = Query { node: Some(read), ..Query::all("db") };

@@ -430,8 +430,8 @@ async fn password_of(
 ) -> Result<Option<PasswordHash>, Error> {
     let Some(RedactedHash(text)) = user.hash.clone() else { return Ok(None) };
     let mut stamp = [0; 32];
-    for half in stamp.chunks_exact_mut(16) {
-        half.copy_from_slice(&context.options.env.next_u128().to_le_bytes());
+    for half in stamp.as_chunks_mut().0 {
+        *half = context.options.env.next_u128().to_le_bytes();
     }
 
     let parsed = if is_admin_here && !user.admin && !user.is_demoted {

@@ -192,6 +192,7 @@ impl ClientCore {
         well.or(unwell.into_iter().next().map(|(_, connection)| connection))
     }
 
+    #[expect(clippy::result_large_err, reason = "the caller takes the failure apart at once")]
     async fn attempt<R: Request>(
         &self,
         connection: Arc<Connection>,

@@ -142,7 +142,7 @@ impl MetricRegistry {
             _ => now,
         };
         let order = Ordering::Relaxed;
-        let (Ok(last) | Err(last)) = self.last_time.fetch_update(order, order, |at| Some(next(at)));
+        let (Ok(last) | Err(last)) = self.last_time.try_update(order, order, |at| Some(next(at)));
         next(last)
     }
 

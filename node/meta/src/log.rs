@@ -86,6 +86,7 @@ impl RaftLogStore {
     }
 
     /// Entries of `range` in order until `limit` bytes are reached; at least one if there is one.
+    #[expect(clippy::result_large_err, reason = "openraft requires this error type")]
     async fn read(
         &self,
         range: LogIndexRange,

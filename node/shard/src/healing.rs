@@ -134,7 +134,7 @@ impl HealingTimeShare {
         let missed = (ran + waited) / 100 * i64::from(self.percent) - ran;
         let add = |owed: i64| Some((owed + missed).clamp(-MAX_CREDIT_NS, MAX_DEBT_NS));
         // The update cannot fail, because `add` always has a result.
-        let _ = self.owed_ns.fetch_update(Relaxed, Relaxed, add);
+        let _ = self.owed_ns.try_update(Relaxed, Relaxed, add);
     }
 
     pub(super) fn is_claimed(&self, shard: ShardId) -> bool {

@@ -44,8 +44,8 @@ impl ResetKey {
         }
 
         let mut key = [0; KEY_BYTES];
-        for chunk in key.chunks_exact_mut(8) {
-            chunk.copy_from_slice(&entropy.next_u64().to_le_bytes());
+        for chunk in key.as_chunks_mut().0 {
+            *chunk = entropy.next_u64().to_le_bytes();
         }
         // Only the owner may read the key.
         disk::replace_with_mode(&path, &key, 0o600)?;

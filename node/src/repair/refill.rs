@@ -174,7 +174,7 @@ impl RefillTracker {
     /// Records that about `rows` rows of a shard are being fetched.
     pub(super) fn expect(&self, rows: f64) {
         let before = self.progress.borrow().rows;
-        self.change(|state| state.fetching = Some((before, rows)).filter(|_| rows >= 1.0));
+        self.change(|state| state.fetching = (rows >= 1.0).then_some((before, rows)));
     }
 
     pub(super) fn done(&self) {

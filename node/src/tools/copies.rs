@@ -38,7 +38,8 @@ pub struct LastProcess {
 #[must_use]
 pub fn last_process(data: &Path) -> Option<LastProcess> {
     let node = identity(data)?.node;
-    Some(LastProcess { node, start: place::last_start(data)? }).filter(|_| node != NodeId(0))
+    let start = place::last_start(data)?;
+    (node != NodeId(0)).then_some(LastProcess { node, start })
 }
 
 /// The path of the directory from which this one was copied, unless its node has served here since.

@@ -88,7 +88,7 @@ impl Share {
     #[must_use]
     pub fn grow_if(&mut self, more: usize, allows: impl Fn(usize) -> bool) -> bool {
         let with = |used: usize| used.checked_add(more).filter(|then| allows(*then));
-        let has_grown = self.counter.used.fetch_update(Relaxed, Relaxed, with).is_ok();
+        let has_grown = self.counter.used.try_update(Relaxed, Relaxed, with).is_ok();
         self.bytes += if has_grown { more } else { 0 };
         has_grown
     }

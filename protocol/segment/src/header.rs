@@ -135,7 +135,7 @@ impl Header {
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Parsed {
         let mut newer = None;
-        for copy in bytes.chunks_exact(COPY).take(2) {
+        for copy in bytes.as_chunks::<COPY>().0.iter().take(2) {
             match Self::parse_copy(copy) {
                 Parsed::Header(header) => return Parsed::Header(header),
                 Parsed::Newer(version) => newer = Some(version),

@@ -131,8 +131,8 @@ impl Env {
         mut endpoint: quinn::EndpointConfig,
     ) -> io::Result<quinn::Endpoint> {
         let mut seed = [0; 32];
-        for part in seed.chunks_exact_mut(8) {
-            part.copy_from_slice(&self.entropy.next_u64().to_le_bytes());
+        for part in seed.as_chunks_mut().0 {
+            *part = self.entropy.next_u64().to_le_bytes();
         }
         endpoint.rng_seed(Some(seed));
         quinn::Endpoint::new_with_abstract_socket(

@@ -83,7 +83,8 @@ impl UnknownShard {
     }
 
     fn unknown_times(&self) -> Vec<RangeInclusive<i64>> {
-        let Some(live) = &self.live_times else { return vec![i64::MIN..=i64::MAX] };
+        let all_times = i64::MIN..=i64::MAX;
+        let Some(live) = &self.live_times else { return vec![all_times] };
 
         let before = live.start().checked_sub(1).map(|last| i64::MIN..=last);
         let after = live.end().checked_add(1).map(|first| first..=i64::MAX);

@@ -156,7 +156,7 @@ impl EntryReader {
     }
 
     fn load(&mut self, bytes: &[u8]) {
-        let entries = bytes.chunks_exact(ENTRY_BYTES).rev();
+        let entries = bytes.as_chunks::<ENTRY_BYTES>().0.iter().rev();
         self.batch.reserve_exact(entries.len());
         self.batch
             .extend(entries.filter_map(|entry| BlockIndexEntry::read(&mut ByteInput(entry)).ok()));

@@ -161,7 +161,8 @@ impl<'h> DirectoryMove<'h> {
 /// The data directory of the host in `dir`.
 fn data_of(dir: &Path) -> Option<PathBuf> {
     let file: toml::Table = fs::read_to_string(dir.join("node.toml")).ok()?.parse().ok()?;
-    Some(dir.join(file.get(DATA_SETTING)?.as_str()?)).filter(|_| is_host(dir))
+    let data = file.get(DATA_SETTING)?.as_str()?;
+    is_host(dir).then(|| dir.join(data))
 }
 
 /// A store in `data` that the host in `dir` uses too.

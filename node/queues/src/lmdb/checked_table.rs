@@ -312,7 +312,9 @@ impl<'txn> Tree<'txn> {
             }
 
             let node = page::node(bytes, at - 1, false).ok_or_else(|| self.damaged(extent))?;
-            lower = Some(node.key).filter(|_| at > 1).or(lower);
+            if at > 1 {
+                lower = Some(node.key);
+            }
             upper = page::key(bytes, at).or(upper);
             extent = extent.child(&node).ok_or_else(|| self.damaged(extent))?;
         }

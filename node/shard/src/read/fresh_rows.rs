@@ -242,7 +242,7 @@ impl FreshRowCollector {
             } else if let Some(lower) = attempt.lower_ceiling() {
                 drop(attempt);
                 self.is_folding = fold();
-                self.ceiling = Some(lower).filter(|_| !self.is_folding);
+                self.ceiling = (!self.is_folding).then_some(lower);
             } else {
                 drop(attempt);
                 while fold_for_read(access, &scope.times, last) {}

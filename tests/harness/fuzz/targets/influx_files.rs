@@ -231,7 +231,8 @@ fn archives() -> Vec<Vec<u8>> {
 fn tar(input: &[u8]) {
     let mut archive = input.to_vec();
 
-    for header in archive.chunks_exact_mut(512).filter(|block| block[257..].starts_with(b"ustar")) {
+    let (blocks, _) = archive.as_chunks_mut::<512>();
+    for header in blocks.iter_mut().filter(|block| block[257..].starts_with(b"ustar")) {
         header[148..156].fill(b' ');
         let sum: u32 = header.iter().copied().map(u32::from).sum();
         header[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());

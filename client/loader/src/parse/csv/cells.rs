@@ -137,7 +137,7 @@ mod tests {
             let row = quoted.join(&char::from(separator).to_string());
             prop_assert_eq!(texts(&row, separator), Some(texts_in));
             let mut scanner = LineEndScanner::rows(Some(separator));
-            let ends: Vec<bool> = row.bytes().chain([b'\n']).map(|byte| scanner.ends(byte)).collect();
+            let ends: Vec<bool> = row.bytes().chain(*b"\n").map(|byte| scanner.ends(byte)).collect();
             prop_assert_eq!(ends.iter().position(|ends| *ends), Some(row.len()));
         }
     }

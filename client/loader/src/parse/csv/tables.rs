@@ -36,7 +36,7 @@ use crate::parse::{
 /// Maximum number of rows above a header, such as a title or a program's preamble.
 const MAX_ABOVE_HEADER: usize = 100;
 /// The delimiters that are detected if none is given.
-const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
+const SEPARATORS: [u8; 3] = *b",;\t";
 /// The start of a comment with a reason in a rejects file.
 const REJECT_COMMENT_PREFIX: &str = "# line ";
 

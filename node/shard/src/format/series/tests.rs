@@ -19,7 +19,7 @@ fn key() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         3 => branching.prop_map(|(pieces, tail)| {
             let start = pieces.into_iter().flat_map(|(byte, len)| vec![byte; len]);
-            [b'a'].into_iter().chain(start).chain(vec![b'a'; tail]).collect()
+            "a".bytes().chain(start).chain(vec![b'a'; tail]).collect()
         }),
         1 => short,
         1 => long.prop_map(|(len, tail)| [vec![b'a'; len], tail].concat()),
