@@ -328,7 +328,8 @@ async fn a_spool_leaves_room_to_set_refused_points_aside() {
     };
     assert!(kept > 50, "{kept}");
     assert!(matches!(refused, KeepError::DiskFull(_)), "{refused}");
-    assert!(refused.to_string().contains("'refused'"), "{refused}");
+    let advice = refused.explanation().advice;
+    assert!(advice.iter().any(|advice| advice.to_string().contains("'refused'")), "{advice:?}");
     let all = vec![b'#'; usize::try_from(store.stats().bytes).unwrap()];
     store.keep_refused(all).await.unwrap();
     disk.set_room(None);
