@@ -6,7 +6,7 @@
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use documented::{Documented, DocumentedFields};
-use quorate_protocol::{cold::ColdSort, hlc::MAX_CLOCK_SKEW_NS};
+use quorate_protocol::hlc::MAX_CLOCK_SKEW_NS;
 use quorate_transport::config::{CertificatesConfig, TransportConfig};
 use serde::{Deserialize, Serialize};
 
@@ -206,7 +206,7 @@ impl NodeConfig {
         let ours = table(self);
         let theirs = table(other);
         let mut names: Vec<String> = ours.keys().chain(theirs.keys()).cloned().collect();
-        names.cold_sort();
+        names.sort_unstable();
         names.dedup();
         names.retain(|name| name != "drain" && ours.get(name) != theirs.get(name));
         names

@@ -22,8 +22,6 @@ pub mod batch;
 mod boxed_future;
 pub mod change;
 pub mod code;
-#[doc(hidden)]
-pub mod cold;
 pub mod consistency;
 pub mod definition;
 pub mod deletion;

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 mod distinct;
 
 pub use self::distinct::{Distinct, scale};
-use crate::cold::ColdSort;
 
 /// The memory limit of one `Footprint`, in bytes. Above it, the footprint lists fewer tags, and
 /// keeps smaller samples of the hashes from which it estimates distinct counts.
@@ -109,10 +108,10 @@ impl MeasurementFootprint {
     /// keeps at most `most` of its sampled hashes.
     fn keep(&mut self, most: usize) {
         if self.tags.len() > most {
-            self.tags.cold_sort_by_key(|tag| std::cmp::Reverse(tag.values.count()));
+            self.tags.sort_by_key(|tag| std::cmp::Reverse(tag.values.count()));
             self.tags.truncate(most);
             self.tags.shrink_to_fit();
-            self.tags.cold_sort_by(|a, b| a.key.cmp(&b.key));
+            self.tags.sort_by(|a, b| a.key.cmp(&b.key));
         }
         self.series.keep(most);
         for tag in &mut self.tags {
@@ -131,7 +130,7 @@ fn join<T>(ours: &mut Vec<T>, theirs: Vec<T>, name: fn(&T) -> &Bytes, add: fn(&m
         }
     }
     if ours.len() > known {
-        ours.cold_sort_by(|a, b| name(a).cmp(name(b)));
+        ours.sort_by(|a, b| name(a).cmp(name(b)));
     }
 }
 

@@ -18,7 +18,6 @@ use std::{fmt, path::Path, sync::Arc};
 
 use quorate_protocol::{
     aggregate::Windows,
-    cold::ColdSort,
     definition::{Certificate, Definition},
     encoding,
     id::ShardId,
@@ -252,7 +251,7 @@ pub(crate) fn shards(
             shards.extend(groups.flat_map(|group| &group.shards).map(|shard| shard.id));
         }
     }
-    shards.cold_sort();
+    shards.sort_unstable();
     shards
 }
 

@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use quorate_protocol::cold::ColdSort;
 use serde::{Deserialize, Serialize};
 use tokio::{io::Interest, net::UdpSocket, time::timeout};
 
@@ -124,7 +123,7 @@ impl DatagramSender {
         // InfluxDB sends to IPv4, so try that first: a receiver that has worked with InfluxDB
         // listens there, whatever its firewall answers.
         let mut resolved = resolved.to_vec();
-        resolved.cold_sort_by_key(SocketAddr::is_ipv6);
+        resolved.sort_by_key(SocketAddr::is_ipv6);
 
         let mut failure = io::Error::other("the name has no address");
         for (at, to) in resolved.iter().enumerate() {

@@ -13,7 +13,6 @@ use std::{
     time::Duration,
 };
 
-use quorate_protocol::cold::ColdSort;
 use socket2::{Domain, Socket, Type};
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
@@ -53,7 +52,7 @@ impl ListenAddress {
         for addr in &mut own {
             addr.set_port(port);
         }
-        own.cold_sort();
+        own.sort_unstable();
         own.dedup();
         if own.is_empty() {
             return Err(failed(

@@ -19,7 +19,6 @@ use quorate_client::{
     error::{Code, Explanation, RowId, WriteError, WriteErrorKind},
     write::{Receipt, Sent, Version},
 };
-use quorate_protocol::cold::ColdSort;
 use tokio::time::{Instant, timeout_at};
 
 use self::{shared_writers::SharedWriters, small_writes::SmallWrites};
@@ -262,7 +261,7 @@ impl ClusterStore {
             }
         }
         if as_if_shared {
-            named.cold_sort_by_key(|(row, ..)| (row.measurement, row.row));
+            named.sort_by_key(|(row, ..)| (row.measurement, row.row));
         } else {
             check_permanent(&error)?;
         }

@@ -11,7 +11,6 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::cold::ColdSort;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{
@@ -62,7 +61,7 @@ pub(crate) async fn forecast(
         partials.push((portion.table.index, counts));
     }
 
-    lacking.cold_sort_by(|a, b| order(&a.table, a.span).cmp(&order(&b.table, b.span)));
+    lacking.sort_by(|a, b| order(&a.table, a.span).cmp(&order(&b.table, b.span)));
     partials.extend(rehearse_all(context, lacking).await?);
     Ok(partials)
 }
@@ -79,7 +78,7 @@ async fn count_all(
     // Files are counted in order of time. Otherwise each measurement would unpack the same archives
     // again.
     if let InfluxSource::Files(_) = context.source {
-        steps.cold_sort_by(|a, b| order(a.0, a.1).cmp(&order(b.0, b.1)));
+        steps.sort_by(|a, b| order(a.0, a.1).cmp(&order(b.0, b.1)));
     }
 
     let mut portions = Vec::new();
@@ -101,7 +100,7 @@ async fn count_all(
 
     // In this order the cluster fills one shard group after another. It keeps few open, and
     // compacts each only once.
-    portions.cold_sort_by(|a, b| order(&a.table, a.span).cmp(&order(&b.table, b.span)));
+    portions.sort_by(|a, b| order(&a.table, a.span).cmp(&order(&b.table, b.span)));
     Ok((portions, partials))
 }
 

@@ -13,7 +13,6 @@ use std::{fmt, sync::Arc};
 use quorate_influxql::Name;
 use quorate_protocol::{
     code::Code,
-    cold::ColdSort,
     definition::{Edit, PasswordHash, User},
     grant::{Access, granted},
     map::Database,
@@ -388,7 +387,7 @@ async fn create_missing(context: &ImportContext, users: &[ImportedUser]) -> Resu
     // The first password makes the gateways require logins, so an admin must get it.
     let mut users: Vec<_> =
         users.iter().filter(|user| !user.is_replaced && user.earlier.is_none()).collect();
-    users.cold_sort_by_key(|user| !user.admin);
+    users.sort_by_key(|user| !user.admin);
 
     let mut locked = Vec::new();
     let mut unlocked = Vec::new();

@@ -19,7 +19,6 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{
     aggregate::{FieldWindows, Partial},
     batch::Column,
-    cold::ColdSort,
     id::{DatabaseId, FieldId, GroupId, PolicyId, Version},
     map::{ClusterMap, Database, Field, Group, Measurement, Policy},
     point::{Point, key::SeriesName},
@@ -264,7 +263,7 @@ impl InMemoryPoints {
                 truncation: None,
             };
             policy.groups.push(Arc::new(group));
-            policy.groups.cold_sort_by_key(|group| group.start);
+            policy.groups.sort_by_key(|group| group.start);
         }
     }
 

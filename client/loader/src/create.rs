@@ -16,7 +16,6 @@ use quorate_influxql::{
     ast::{Action, Manage, PolicyChange},
     parse,
 };
-use quorate_protocol::cold::ColdSort;
 
 use crate::{
     error::Error,
@@ -75,7 +74,7 @@ impl PoliciesToCreate {
         // The first policy becomes the default: the declared default if any, and else `autogen`.
         let mut policies: Vec<_> =
             declared.into_iter().filter(is_chosen).map(|(_, policy)| policy).collect();
-        policies.cold_sort_by_key(|policy| (!policy.default, policy.name != INFLUX_DEFAULT_POLICY));
+        policies.sort_by_key(|policy| (!policy.default, policy.name != INFLUX_DEFAULT_POLICY));
         Ok(Self(policies))
     }
 

@@ -17,7 +17,6 @@ use quorate_influxql::{
 };
 use quorate_protocol::{
     batch::{Batch, MeasurementBuilder},
-    cold::ColdSort,
     line::Options,
     map::ClusterMap,
     point::{PointError, key::SeriesName},
@@ -115,7 +114,7 @@ impl FieldTypeSurvey {
                     continue;
                 }
 
-                kinds.cold_sort_by_key(|&(_, latest)| Reverse(latest));
+                kinds.sort_by_key(|&(_, latest)| Reverse(latest));
                 let kinds: Vec<_> = kinds.iter().map(|&(kind, _)| kind).collect();
                 let known = stored
                     .and_then(|measurement| measurement.field(&field))

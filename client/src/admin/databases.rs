@@ -10,7 +10,6 @@ use quorate_protocol::{
     boxed,
     change::{Change, PolicyChange, PolicySpec},
     code::Code,
-    cold::ColdSort,
     map::{ClusterMap, Policy},
     shell,
 };
@@ -276,7 +275,7 @@ impl Admin<'_> {
         let map = self.fresh_map().await?;
         let mut names: Vec<String> =
             map.databases.iter().map(|database| database.name.clone()).collect();
-        names.cold_sort();
+        names.sort_unstable();
         Ok(names)
     }
 

@@ -15,7 +15,6 @@ use futures_util::StreamExt;
 use quorate_protocol::{
     boxed,
     code::Code,
-    cold::ColdSort,
     id::{MetaIndex, NodeId, ShardId},
     map::{Database, Shard},
     message::{Measure, Measured, Measures},
@@ -169,7 +168,7 @@ impl Admin<'_> {
         let (disk_bytes, uncounted_nodes) = self.on_disk(&shards, &report);
         let measured = footprint.measurements.into_iter();
         let mut measurements: Vec<_> = measured.map(|own| usage_of(own, found)).collect();
-        measurements.cold_sort_by_key(|measurement| Reverse(measurement.bytes));
+        measurements.sort_by_key(|measurement| Reverse(measurement.bytes));
         Ok(DatabaseUsage {
             database: database.to_owned(),
             measurements,
@@ -200,7 +199,7 @@ impl Admin<'_> {
             // An entry with shard id 0 means that hints wait for the node, and that it is not known
             // which shards they belong to.
             let lacks = |node| [shard.id, ShardId(0)].map(|shard| behind.contains(&(shard, node)));
-            owners.cold_sort_by_key(|node| Reverse(lacks(*node)));
+            owners.sort_by_key(|node| Reverse(lacks(*node)));
             let down: Vec<String> = down.into_iter().map(|node| self.core.name_of(node)).collect();
             (
                 shard.id,
@@ -257,7 +256,7 @@ fn next_requests(
         let request = |shards: &[ShardId]| (node, Measure { meta_index, shards: shards.to_vec() });
         requests.extend(shards.chunks(SHARDS_PER_REQUEST).map(request));
     }
-    requests.cold_sort_by_key(|(_, request)| request.shards.first().copied());
+    requests.sort_by_key(|(_, request)| request.shards.first().copied());
     requests
 }
 
@@ -289,7 +288,7 @@ fn usage_of(measurement: MeasurementFootprint, database: &Database) -> Measureme
     let figure = |set: &Distinct| Figure { value: set.count(), is_estimate: set.is_estimate() };
     let tag = |tag: TagFootprint| (tag.key, figure(&tag.values));
     let mut tags: Vec<(Bytes, Figure)> = measurement.tags.into_iter().map(tag).collect();
-    tags.cold_sort_by_key(|(_, values)| Reverse(values.value));
+    tags.sort_by_key(|(_, values)| Reverse(values.value));
     MeasurementUsage {
         fields: database.measurement(&measurement.name).map_or(0, |known| known.fields.len()),
         name: measurement.name,

@@ -12,7 +12,6 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_protocol::{
     code::{Class, Code},
-    cold::ColdSort,
     frame::Message,
     id::{MetaIndex, NodeId},
     message::{CheckPassword, ListDefinitions, Request, Tokens},
@@ -187,8 +186,7 @@ impl ClientCore {
         });
         let well = well.await;
 
-        unwell
-            .cold_sort_by_key(|(finding, _)| (finding.vitals.is_withdrawn, finding.vitals.sync_ms));
+        unwell.sort_by_key(|(finding, _)| (finding.vitals.is_withdrawn, finding.vitals.sync_ms));
         well.or(unwell.into_iter().next().map(|(_, connection)| connection))
     }
 

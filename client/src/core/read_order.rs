@@ -9,7 +9,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_protocol::{cold::ColdSort, id::NodeId, map::ClusterMap};
+use quorate_protocol::{id::NodeId, map::ClusterMap};
 use quorate_transport::connection::Connection;
 
 use super::{ClientCore, HealthRank};
@@ -70,7 +70,7 @@ impl ReadOrder {
         let own_node = routes.iter().find(|route| route.is_own_node);
         let own_zone = own_node.and_then(|route| zone_of(route.node));
 
-        routes.cold_sort_by_key(|route| route.round_trip);
+        routes.sort_by_key(|route| route.round_trip);
         let mut distances = Vec::with_capacity(routes.len());
         let mut tier = 0;
         let mut nearest_of_tier = None;
@@ -89,7 +89,7 @@ impl ReadOrder {
             distances.push((route.node, NodeDistance { is_other_process, is_other_zone, tier }));
         }
 
-        distances.cold_sort();
+        distances.sort_unstable();
         Self { distances: distances.into(), failed: Vec::new() }
     }
 

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use quorate_protocol::{code::Code, cold::ColdSort, id::NodeId, map::ClusterMap, text::counted};
+use quorate_protocol::{code::Code, id::NodeId, map::ClusterMap, text::counted};
 
 use super::{HistoryEntry, Step, WriteHistory};
 use crate::certainty::Certainty;
@@ -60,7 +60,7 @@ fn print_part(
         line(f, trunk, entry, names)?;
     }
     let mut owners: Vec<NodeId> = distinct(entries.iter().filter_map(|entry| entry.owner));
-    owners.cold_sort();
+    owners.sort_unstable();
     for (at, owner) in owners.iter().enumerate() {
         let last = at + 1 == owners.len();
         let (knot, inner) = if last { ("└─", "   ") } else { ("├─", "│  ") };

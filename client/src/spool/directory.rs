@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use quorate_protocol::{cold::ColdSort, id::Version};
+use quorate_protocol::id::Version;
 use quorate_segment::{
     FlushError, Found, Header, Kind, Reader, Record, RecordMeta, Writer,
     disk::{self, Disk, DiskFile, Open, directory_of, is_full},
@@ -163,7 +163,7 @@ impl SpoolDirectory {
                 self.add(number, &path, &mut opened)?;
             }
         }
-        opened.segments.cold_sort_by_key(|segment| segment.header.number);
+        opened.segments.sort_by_key(|segment| segment.header.number);
 
         opened.floor = self.floor(&opened.segments);
         self.recover_last_segment(&mut opened, max_bytes / UNFINISHED_PARTS).map_err(failed)?;

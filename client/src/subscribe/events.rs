@@ -12,7 +12,7 @@ use std::{
     task::Waker,
 };
 
-use quorate_protocol::{cold::ColdSort, id::ShardId};
+use quorate_protocol::id::ShardId;
 
 use super::StoredBatch;
 use crate::error::Error;
@@ -165,7 +165,7 @@ impl SubscriberEventQueue {
     /// Takes the time ranges of the gaps that were delivered to the consumer, sorted and merged.
     pub(super) fn take_missing(&mut self) -> Vec<Range<i64>> {
         let mut all: Vec<_> = std::mem::take(&mut self.missing).into_values().collect();
-        all.cold_sort_by_key(|times| times.start);
+        all.sort_by_key(|times| times.start);
         all.dedup_by(|next, kept| {
             let touches = next.start <= kept.end;
             if touches {

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use quorate_protocol::{
-    cold::ColdSort,
     id::{NodeId, Sequence},
     message::Fate,
 };
@@ -71,7 +70,7 @@ pub(crate) async fn converged(
             }
         }
 
-        still.cold_sort_by_key(|(at, _)| *at);
+        still.sort_by_key(|(at, _)| *at);
         let Some((_, last)) = still.first() else { return Ok(()) };
         if core.cancel.is_cancelled() {
             return Err(NotConverged { reason: Lacking::Abandoned, ..*last });

@@ -13,7 +13,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use quorate_protocol::{batch::Batch, code::Code, cold::ColdSort, id::Version};
+use quorate_protocol::{batch::Batch, code::Code, id::Version};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     time::timeout_at,
@@ -185,7 +185,7 @@ async fn set_aside(
 ) {
     let policy = shared.config.options.retention_policy.as_deref();
     // Sort by row, so that the reasons have the same order as the lines of the record.
-    refused.cold_sort_by_key(|(push, _)| push.row);
+    refused.sort_by_key(|(push, _)| push.row);
     let reasons: Vec<String> = refused.iter().map(|(_, error)| format!("{error:#}")).collect();
     let rows = rows_of(batch, refused.iter().map(|(push, _)| push));
     let entry = SpoolEntry::new(batch, &rows, version, policy).refused(&reasons);

@@ -9,7 +9,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use quorate_client::{Client, admin::Dialler};
-use quorate_protocol::{boxed, cold::ColdSort, id::NodeId};
+use quorate_protocol::{boxed, id::NodeId};
 
 use crate::Survey;
 
@@ -60,7 +60,7 @@ impl Survey {
                 .push(direction.from);
         }
         let sentences = all.into_iter().map(|((node, reason), mut diallers)| {
-            diallers.cold_sort();
+            diallers.sort_unstable();
             let is_only_this_client = diallers == [Dialler::Client] && reason.is_none();
             let diallers: Vec<_> =
                 diallers.into_iter().map(|dialler| self.dialler(dialler)).collect();

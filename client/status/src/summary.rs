@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use quorate_influxql::two_copies_warning;
 use quorate_protocol::{
-    cold::ColdSort,
     id::NodeId,
     map::ShardPlace,
     message::{Notice, QueueStatus},
@@ -154,7 +153,7 @@ impl Snapshot {
         open.retain(|(holder, queue)| {
             queue.pending > 0 || self.survey.quarantined_now(*holder, queue) > 0
         });
-        open.cold_sort_by_key(|(_, queue)| std::cmp::Reverse(queue.pending));
+        open.sort_by_key(|(_, queue)| std::cmp::Reverse(queue.pending));
         open
     }
 }

@@ -15,7 +15,6 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use quorate_protocol::{
-    cold::ColdSort,
     id::NodeId,
     map::{ClusterMap, NodeState},
 };
@@ -158,7 +157,7 @@ fn successors(map: &ClusterMap, now: &MetaRaftMetrics, up: &BTreeSet<u64>) -> Ve
     let voters = configs.last().into_iter().flatten().copied();
     let mut all: Vec<u64> =
         voters.filter(|id| *id != now.id && up.contains(id) && stays(id)).collect();
-    all.cold_sort_by_key(|id| std::cmp::Reverse(matched(now, *id)));
+    all.sort_by_key(|id| std::cmp::Reverse(matched(now, *id)));
     all
 }
 

@@ -21,7 +21,6 @@ use std::{
 
 use openraft::{BasicNode, ChangeMembers, RaftMetrics, error::RaftError};
 use quorate_protocol::{
-    cold::ColdSort,
     id::NodeId,
     map::{ClusterMap, Node, NodeState},
 };
@@ -126,8 +125,7 @@ fn next_step(
     // unless both the old and the remaining voters have a majority that is up.
     let loses = |node: &&Node| node.state != NodeState::Active && voters.contains(&node.id.0);
     let mut losing: Vec<&Node> = map.nodes.iter().filter(loses).collect();
-    losing
-        .cold_sort_by_key(|node| (progress.up.contains(&node.id.0), node.id.0 == progress.leader));
+    losing.sort_by_key(|node| (progress.up.contains(&node.id.0), node.id.0 == progress.leader));
     for node in &losing {
         let id = node.id.0;
         let rest = voters.iter().copied().filter(|voter| *voter != id).collect();

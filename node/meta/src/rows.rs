@@ -32,7 +32,6 @@
 use bytes::Bytes;
 use heed::{RoTxn, RwTxn};
 use quorate_protocol::{
-    cold::ColdSort,
     definition::DefinitionKey,
     encoding,
     id::{DatabaseId, DeletionId, FieldId, MetaIndex, PolicyId, ShardId},
@@ -118,7 +117,7 @@ pub(super) fn assemble<'r>(
 
     // Fields are added last, sorted by measurement. In the order of their ids, each new measurement
     // would shift half of the sorted list of measurements.
-    fields.cold_sort_by(|one, other| one.0.cmp(&other.0));
+    fields.sort_by(|one, other| one.0.cmp(&other.0));
     for (_, record) in fields {
         let change: MapChange = unseal("map row", record)?;
         change.apply(&mut map).map_err(|_| StoreError::Corrupt { what: "map row" })?;

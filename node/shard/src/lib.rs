@@ -73,7 +73,6 @@ use quorate_node_base::{
 use quorate_protocol::{
     batch::EncodedBatch,
     boxed,
-    cold::ColdSort,
     id::{Sequence, ShardId, Version},
 };
 use quorate_segment::{
@@ -248,7 +247,7 @@ impl ShardStore {
         let slots = self.inner.slots_snapshot();
         let mut stopped: Vec<&Arc<ShardStateSlot>> =
             slots.iter().filter(|slot| slot.poisoned().is_some()).collect();
-        stopped.cold_sort_by_key(|slot| slot.id);
+        stopped.sort_by_key(|slot| slot.id);
         Some((stopped.len(), stopped.first()?.poisoned()?))
     }
 
@@ -578,7 +577,7 @@ impl StoreState {
             SlotEntry::Dropped => None,
         });
         let mut live: Vec<_> = live.collect();
-        live.cold_sort_by_key(|slot| slot.id);
+        live.sort_by_key(|slot| slot.id);
         live
     }
 

@@ -16,7 +16,6 @@ use std::{
 };
 
 use quorate_protocol::{
-    cold::ColdSort,
     id::{ShardId, Version},
     message::Arrival,
 };
@@ -414,7 +413,7 @@ impl ComparisonBacklog {
 fn ranges(arrivals: &[Arrival]) -> Vec<HalfOpenTimes> {
     let mut all: Vec<HalfOpenTimes> =
         arrivals.iter().map(|arrival| (arrival.from, arrival.to)).collect();
-    all.cold_sort();
+    all.sort_unstable();
     let end = all.iter().map(|(_, to)| *to).max().unwrap_or_default();
 
     // Join ranges whose gap is at most a quarter of the whole span. At most three gaps can be

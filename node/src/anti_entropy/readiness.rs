@@ -18,7 +18,6 @@ use futures_util::FutureExt;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
-    cold::ColdSort,
     consistency::Level,
     id::{NodeId, ShardId},
     message::{Comparisons, Failure, Notice, Recheck, ShardProof},
@@ -228,7 +227,7 @@ impl AntiEntropy {
             shards.extend(pending.map(|shard| ShardProof { shard, pending: true, proved_ms: 0 }));
         }
 
-        shards.cold_sort_by_key(|proof| proof.shard);
+        shards.sort_by_key(|proof| proof.shard);
         shards.dedup_by_key(|proof| proof.shard);
         Some(Comparisons { unheard, shards })
     }

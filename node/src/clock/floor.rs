@@ -14,7 +14,6 @@ use std::{
 
 use quorate_memory::MutexExt;
 use quorate_protocol::{
-    cold::ColdSort,
     id::{NodeId, Version},
     message::TimesRead,
 };
@@ -62,7 +61,7 @@ impl FloorState {
         let reached_by_member =
             others.iter().filter_map(|node| self.reached_by_member.get(node).copied());
         let mut all: Vec<_> = reached_by_member.chain([self.reached]).collect();
-        all.cold_sort();
+        all.sort_unstable();
         all.into_iter().nth_back(others.len().div_ceil(2))
     }
 

@@ -8,7 +8,6 @@
 use std::sync::{Arc, Mutex};
 
 use quorate_memory::MutexExt;
-use quorate_protocol::cold::ColdSort;
 use quorate_transport::env::Clock;
 
 use super::{ClusterClock, format_span, trust::TrustedTimeState};
@@ -195,7 +194,7 @@ impl ClusterClock {
         let mut reported: Vec<_> = trusting
             .map(|reading| reading.trusted_ns.saturating_add(now_ns.saturating_sub(reading.at_ns)))
             .collect();
-        reported.cold_sort();
+        reported.sort_unstable();
         reported
     }
 }

@@ -23,7 +23,6 @@ use quorate_certs::Serial;
 use quorate_protocol::{
     change::{Change, Outcome},
     code::{Close, Code},
-    cold::ColdSort,
     definition::{Definition, Edit, Holder, Recovered},
     id::{ClusterId, DatabaseId, MetaIndex, NodeId},
     map::{ClusterMap, NextIds},
@@ -155,7 +154,7 @@ fn former_directories(data: &DataDir) -> Vec<PathBuf> {
     let entries = fs::read_dir(data.join(FORMER_META_DIR)).into_iter().flatten().flatten();
     let mut former_directories: Vec<_> =
         entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
-    former_directories.cold_sort();
+    former_directories.sort_unstable();
     former_directories
 }
 

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_protocol::{
     code::Code,
-    cold::ColdSort,
     id::{ClusterId, NodeId},
     map::ClusterMap,
     message::{Failure, Notice, RaftVoters, Recover, RecoverStep, Recovery, Standing},
@@ -65,7 +64,7 @@ impl ClusterMembership {
             }
             unlisted_nodes = self.unlisted_nodes(&map, deadline).await;
             standings.extend(asked.join_all().await);
-            standings.cold_sort_by_key(|standing| standing.node);
+            standings.sort_by_key(|standing| standing.node);
         }
 
         let (newest, refused) = judge(&standings, &map);

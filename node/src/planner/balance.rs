@@ -10,7 +10,7 @@
 
 use std::cmp::Reverse;
 
-use quorate_protocol::{cold::ColdSort, id::NodeId, map::MoveReason};
+use quorate_protocol::{id::NodeId, map::MoveReason};
 
 use super::layout::PlannedLayout;
 
@@ -100,7 +100,7 @@ impl<'l, 'm> Rebalancer<'l, 'm> {
             }
         }
         for list in &mut owned {
-            list.cold_sort_by_key(|entry| Reverse(*entry));
+            list.sort_by_key(|entry| Reverse(*entry));
         }
 
         let total: u64 = hosts.iter().map(|host| layout.hosts[*host].bytes).sum();
@@ -124,7 +124,7 @@ impl<'l, 'm> Rebalancer<'l, 'm> {
     /// `limit` allows.
     fn pass(&mut self, limit: fn(&Self, usize, usize) -> MoveSizeLimit) {
         let mut order = self.hosts.clone();
-        order.cold_sort_by_key(|host| self.layout.hosts[*host].bytes);
+        order.sort_by_key(|host| self.layout.hosts[*host].bytes);
         for &from in order.iter().rev() {
             for &to in order.iter().filter(|to| **to != from) {
                 self.move_shards(from, to, limit);

@@ -7,7 +7,6 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use quorate_protocol::{
-    cold::ColdSort,
     id::ShardId,
     map::{ClusterMap, MoveReason},
 };
@@ -41,7 +40,7 @@ pub(super) fn plan(
 
     // Shards with the fewest copies are at the greatest risk, and the newest shards are written and
     // read most.
-    due.cold_sort_by_key(|(at, _)| {
+    due.sort_by_key(|(at, _)| {
         let planned = &layout.shards[*at];
         (planned.owners.len(), Reverse(planned.place.group.start))
     });

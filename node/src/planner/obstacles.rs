@@ -11,7 +11,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
-    cold::ColdSort,
     id::{NodeId, ShardId},
     map::{NodeState, Wish},
     shell,
@@ -39,7 +38,7 @@ impl Plan<'_> {
         }
 
         let line = |(obstacle, mut shards): (PlacementObstacle, Vec<ShardId>)| {
-            shards.cold_sort();
+            shards.sort_unstable();
             shards.dedup();
             let text = self.explain(obstacle, &shards);
             let Some(node) = obstacle.drained() else { return text };

@@ -20,7 +20,6 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{
     change::Change,
     code::Code,
-    cold::ColdSort,
     id::{NodeId, ShardId},
     map::{ClusterMap, Move, MoveReason, MoveStep},
     message::{MoveProgress, Repaired},
@@ -158,7 +157,7 @@ async fn fill_all(repairs: &Arc<RepairService>) {
         let map = Arc::clone(&repairs.cx.routing.current().map);
         let is_own = |known: &Move| map.filling(known.shard) == Some(repairs.cx.node);
         let mut due: Vec<Move> = map.moves.iter().map(|known| **known).filter(is_own).collect();
-        due.cold_sort_by_key(|known| (known.reason, known.since_ns));
+        due.sort_by_key(|known| (known.reason, known.since_ns));
 
         for known in &due {
             if active.len() < MAX_CONCURRENT
@@ -246,7 +245,7 @@ async fn copy(repairs: &Arc<RepairService>, known: &Move) -> Result<(), String> 
         repairs.cx.is_up(*source) && !snapshot.map.is_lacking(known.shard, *source)
     });
     // The owner that is being replaced goes first, because its share of the reads is about to fall.
-    sources.cold_sort_by_key(|owner| Some(*owner) != known.from);
+    sources.sort_by_key(|owner| Some(*owner) != known.from);
     let mut why = "no replica of the shard is up".to_owned();
     for source in &sources {
         match copy_from(repairs, known, *source).await {

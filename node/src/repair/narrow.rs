@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{aggregate::Windows, cold::ColdSort, hash::Slice, message::Spanned};
+use quorate_protocol::{aggregate::Windows, hash::Slice, message::Spanned};
 
 use crate::shard::BucketDigest;
 
@@ -203,7 +203,7 @@ pub(super) type CountedRegion = (ShardRegion, u64);
 
 /// Joins cells that have the same times and adjacent slices of series.
 fn along_slices(mut cells: Vec<CountedRegion>) -> Vec<CountedRegion> {
-    cells.cold_sort_by_key(|(cell, _)| (cell.from, cell.to, cell.slice.first));
+    cells.sort_by_key(|(cell, _)| (cell.from, cell.to, cell.slice.first));
     cells.dedup_by(|(next, values), (last, all)| {
         let joins = (next.from, next.to) == (last.from, last.to)
             && last.slice.last.checked_add(1) == Some(next.slice.first);
@@ -222,7 +222,7 @@ fn along_times(
     mut cells: Vec<CountedRegion>,
     may_join: impl Fn(i64, i64) -> bool,
 ) -> Vec<CountedRegion> {
-    cells.cold_sort_by_key(|(cell, _)| (cell.slice.first, cell.slice.last, cell.from));
+    cells.sort_by_key(|(cell, _)| (cell.slice.first, cell.slice.last, cell.from));
     cells.dedup_by(|(next, values), (last, all)| {
         let joins = next.slice == last.slice && may_join(last.to, next.from);
         if joins {

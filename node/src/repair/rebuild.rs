@@ -29,7 +29,6 @@ use bytes::Bytes;
 use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
-    cold::ColdSort,
     id::{Epoch, MetaIndex, NodeId, ShardId, Version},
     map::{ClusterMap, MoveStep, NotWhole, Shard, ShardPlace},
     message::{Failure, Fence, Repaired},
@@ -284,7 +283,7 @@ fn pending_jobs(repairs: &RepairService, map: &ClusterMap) -> Vec<RebuildJob> {
     }
     // A shard in the middle of a move goes first. It is quick to reconcile, and until then its
     // writes need an additional owner.
-    all.cold_sort_by_key(|(start, work)| {
+    all.sort_by_key(|(start, work)| {
         (map.move_of(work.shard).is_none_or(|running| !running.vouches), *start, work.shard)
     });
     all.into_iter().map(|(_, work)| work).collect()
@@ -339,7 +338,7 @@ impl RebuildAttempt<'_> {
         // Ask the owners again to vouch for their data. Copying may have taken hours, and an owner
         // that has restarted meanwhile may have lost data.
         let mut agreed = self.fence(agreed).await?;
-        agreed.cold_sort();
+        agreed.sort_unstable();
         if let Some(former) = work.former.filter(|former| !agreed.contains(former))
             && self.map.not_whole_of(work.shard).is_none()
         {

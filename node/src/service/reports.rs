@@ -7,10 +7,7 @@
 use std::{sync::Mutex, time::Duration};
 
 use quorate_memory::MutexExt;
-use quorate_protocol::{
-    cold::ColdSort,
-    message::{Notice, ReportLoss},
-};
+use quorate_protocol::message::{Notice, ReportLoss};
 use tokio::time::Instant;
 
 use crate::notice::notice;
@@ -42,7 +39,7 @@ impl GatewayLossReports {
         let mut all = self.0.locked();
         all.retain(|report| report.source != source);
         all.push(GatewayLossReport { source, until: Instant::now() + time, kind, detail });
-        all.cold_sort_by_key(|report| std::cmp::Reverse(report.until));
+        all.sort_by_key(|report| std::cmp::Reverse(report.until));
         all.truncate(MAX_REPORTS);
     }
 

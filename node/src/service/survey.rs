@@ -13,7 +13,6 @@ use bytes::Bytes;
 use quorate_certs::{Identity, Role};
 use quorate_protocol::{
     code::Code,
-    cold::ColdSort,
     encoding::{self, EncodingError},
     id::{NodeId, ShardId},
     message::{Failure, Lacking, Member, MemberReport, Survey},
@@ -62,7 +61,7 @@ impl NodeServices {
         if !self.may_read_all(asker) {
             members = members.into_iter().map(without_texts).collect();
         }
-        members.cold_sort_by_key(|member| member.node);
+        members.sort_by_key(|member| member.node);
         encoding::to_vec(&members).map(Bytes::from).map_err(broken)
     }
 

@@ -17,7 +17,6 @@ use quorate_certs::{Identity, Role};
 use quorate_protocol::{
     change::Change,
     code::Code,
-    cold::ColdSort,
     encoding,
     grant::Access,
     map::ClusterMap,
@@ -120,7 +119,7 @@ fn visible_tokens(map: &ClusterMap, who: &Identity) -> Vec<Arc<Token>> {
         for token in &mut shared {
             token.name = format!("created@{}", token.at_ns);
         }
-        shared.cold_sort_by(|one, other| (&one.name, one.hash).cmp(&(&other.name, other.hash)));
+        shared.sort_by(|one, other| (&one.name, one.hash).cmp(&(&other.name, other.hash)));
     }
     shared.into_iter().map(Arc::new).collect()
 }

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
-    cold::ColdSort,
     definition::{Progress, Runs},
     encoding,
     id::Sequence,
@@ -212,13 +211,13 @@ fn joined(mut all: Vec<ArrivedTimes>) -> Vec<ArrivedTimes> {
             is_near
         });
     };
-    all.cold_sort();
+    all.sort_unstable();
     let policies = all.chunk_by(|one, other| one.policy == other.policy).flat_map(|list| {
         let mut list = list.to_vec();
         join_within(&mut list, 0);
         let mut gaps: Vec<_> =
             list.windows(2).map(|pair| pair[1].from.saturating_sub(pair[0].to)).collect();
-        gaps.cold_sort();
+        gaps.sort_unstable();
         // Closing the `surplus + 1` smallest gaps leaves at most `MAX_RANGES` ranges.
         if let Some(surplus) = gaps.len().checked_sub(MAX_RANGES) {
             join_within(&mut list, gaps[surplus]);

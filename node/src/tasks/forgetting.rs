@@ -21,7 +21,6 @@ use std::{
 use quorate_protocol::{
     change::Change,
     code::Code,
-    cold::ColdSort,
     encoding,
     id::{FieldId, GroupId, MetaIndex, PolicyId},
     map::{ClusterMap, Database, DeleteReason, ForgetStep, Policy},
@@ -129,7 +128,7 @@ fn candidates(map: &ClusterMap, database: &Database, policy: PolicyId) -> Vec<Fi
         database.policies.iter().map(|policy| map.schema(database, policy.id)).collect();
     let mut listed: Vec<_> =
         lists.iter().flat_map(|schema| schema.fields()).map(|(_, field)| field.id).collect();
-    listed.cold_sort();
+    listed.sort_unstable();
     let unlisted =
         database.schema().fields().filter(|(_, field)| listed.binary_search(&field.id).is_err());
     map.schema(database, policy).fields().chain(unlisted).map(|(_, field)| field.id).collect()

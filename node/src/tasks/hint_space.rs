@@ -6,7 +6,6 @@
 
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 
-use quorate_protocol::cold::ColdSort;
 use quorate_transport::backoff::Backoff;
 use tokio::time::Instant;
 
@@ -46,7 +45,7 @@ pub(crate) async fn run(cx: Arc<NodeContext>, handoff: Arc<Handoff>, marks: Arc<
 async fn shed(cx: &NodeContext, handoff: &Handoff, marks: &Marks) {
     cx.refresh_conditions().await;
     let mut targets = handoff.targets();
-    targets.cold_sort_by_key(|target| Reverse(handoff.pending(*target)));
+    targets.sort_by_key(|target| Reverse(handoff.pending(*target)));
 
     let repairable = |target, hint: &HintRecord| is_repairable(cx, target, hint);
     for target in targets {

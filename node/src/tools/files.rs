@@ -10,7 +10,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_protocol::cold::ColdSort;
 use rustix::{
     fs::{Access, access},
     io::Errno,
@@ -140,7 +139,7 @@ pub(super) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
         listed => listed.and_then(|all| all.map(|entry| Ok(entry?.path())).collect()),
     }
     .map_err(at(directory))?;
-    paths.cold_sort();
+    paths.sort_unstable();
     Ok(paths)
 }
 

@@ -17,16 +17,13 @@ use super::{
     Policy, PolicySchema, Wishes,
     schemas::{add_fields, remove_fields},
 };
-use crate::deletion::Deletion;
-use crate::grant::ClientGrants;
-use crate::id::{
-    ClusterId, DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, PolicyId, ShardId,
-};
-use crate::token::Token;
 use crate::{
-    cold::ColdSort,
     definition::{Checkpoint, Definition, DefinitionKey, Runs},
+    deletion::Deletion,
     encoding::{self, EncodingError},
+    grant::ClientGrants,
+    id::{ClusterId, DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, PolicyId, ShardId},
+    token::Token,
 };
 
 /// The difference between the maps at two indexes.
@@ -417,7 +414,7 @@ impl MapChange {
             }
             Self::GroupsGone { database, policy, groups } => {
                 let mut gone = groups.clone();
-                gone.cold_sort();
+                gone.sort_unstable();
                 let known = policy_of(map, *database, *policy)?;
                 known.groups.retain(|group| gone.binary_search(&group.id).is_err());
             }

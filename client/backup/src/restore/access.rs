@@ -12,7 +12,6 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_protocol::{
-    cold::ColdSort,
     definition::{Definition, User},
     grant::{Access, ClientGrants, OTHERS, granted},
     id::DatabaseId,
@@ -100,7 +99,7 @@ pub(super) fn limit(restored: &mut Metadata, newer: &[SnapshotRights]) {
     };
 
     let mut clients: Vec<_> = old.clients.keys().chain(newest.clients.keys()).collect();
-    clients.cold_sort();
+    clients.sort_unstable();
     clients.dedup();
     restored.grants = clients.into_iter().map(|client| Arc::new(limiter.client(client))).collect();
 
@@ -109,7 +108,7 @@ pub(super) fn limit(restored: &mut Metadata, newer: &[SnapshotRights]) {
         .values()
         .map(|token| Arc::new(limiter.remaining_rights(token, SnapshotRights::token)))
         .collect();
-    restored.tokens.cold_sort_by(|one, other| one.name.cmp(&other.name));
+    restored.tokens.sort_by(|one, other| one.name.cmp(&other.name));
     // Earlier releases revoked the last token without leaving the lock, which keeps the gateways
     // closed.
     if restored.tokens.is_empty() && !old.tokens.is_empty() {

@@ -6,7 +6,6 @@
 use std::{cmp::Reverse, collections::BTreeMap, sync::Mutex};
 
 use quorate_memory::MutexExt;
-use quorate_protocol::cold::ColdSort;
 
 /// The number of tokens that are counted by name.
 const MAX_TOKENS: usize = 256;
@@ -40,7 +39,7 @@ impl SenderPointCounts {
     pub(crate) fn points(&self) -> Vec<(String, u64)> {
         let counts = self.0.locked().clone();
         let mut points: Vec<_> = counts.into_iter().collect();
-        points.cold_sort_by_key(|(_, points)| Reverse(*points));
+        points.sort_by_key(|(_, points)| Reverse(*points));
         points
     }
 }

@@ -20,7 +20,6 @@ use quorate_client::Client;
 use quorate_influxql::continuous::find;
 use quorate_memory::MutexExt;
 use quorate_protocol::{
-    cold::ColdSort,
     definition::Cursor,
     id::{NodeId, PolicyId},
     message::{ArrivedTimes, ArrivedTimesList},
@@ -153,6 +152,6 @@ impl ArrivalLogReader {
             cursor.node != node && map.node(cursor.node).is_none_or(|listed| listed.is_member())
         });
         cursors.push(Cursor { node, position, at_ns });
-        cursors.cold_sort_by_key(|cursor| cursor.node);
+        cursors.sort_by_key(|cursor| cursor.node);
     }
 }

@@ -11,10 +11,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use quorate_protocol::{
-    cold::ColdSort,
-    definition::{Checkpoint, Cursor, History, Progress, QueryState, Runs},
-};
+use quorate_protocol::definition::{Checkpoint, Cursor, History, Progress, QueryState, Runs};
 use tokio::time::Instant;
 
 /// How long a change may wait before it is stored.
@@ -107,7 +104,7 @@ impl StoredJobRecords {
 
     /// Returns the records in `all` that differ from the stored ones.
     pub(super) fn changes(&mut self, mut all: ChangedJobRecords) -> ChangedJobRecords {
-        all.progress.cold_sort_by_key(|progress| progress.id);
+        all.progress.sort_by_key(|progress| progress.id);
         let exists =
             |id: &u64| all.progress.binary_search_by_key(id, |progress| progress.id).is_ok();
         self.progress.retain(|id, _| exists(id));

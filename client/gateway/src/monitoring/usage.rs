@@ -5,7 +5,6 @@
 //! may see the metrics.
 
 use hyper::StatusCode;
-use quorate_protocol::cold::ColdSort;
 use serde_json::{Value, json};
 
 use crate::{
@@ -27,7 +26,7 @@ pub(crate) async fn answer(
     let map = client.map();
     let names = map.databases.iter().map(|database| database.name.as_str());
     let mut readable: Vec<&str> = names.filter(|name| caller.may_read(name).is_ok()).collect();
-    readable.cold_sort();
+    readable.sort_unstable();
     let named = request.parameters.get("db").filter(|name| !name.is_empty());
 
     let mut usage = None;

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use hyper::StatusCode;
 use quorate_influxql::Statistic;
-use quorate_protocol::cold::ColdSort;
 
 use crate::{access::senders::SenderPointCounts, http::endpoint::HttpEndpoint};
 
@@ -42,7 +41,7 @@ impl RequestCounters {
             .zip(self.0.iter().map(|counter| counter.load(Relaxed)))
             .collect();
         values.push(("pointsWrittenOK", senders.points().iter().map(|(_, points)| points).sum()));
-        values.cold_sort();
+        values.sort_unstable();
         Statistic { name: "httpd", tags: Vec::new(), values }
     }
 }

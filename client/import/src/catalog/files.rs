@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use humantime::format_duration;
 use quorate_influx_files::{self as format, Kind, ShardSet};
-use quorate_protocol::{cold::ColdSort, growth::MOST_SERIES, schema::FieldType};
+use quorate_protocol::{growth::MOST_SERIES, schema::FieldType};
 
 use super::{
     CatalogDatabase, CatalogMeasurement, CatalogPolicy, MeasurementOrigin, TagKeyFindings,
@@ -240,7 +240,7 @@ impl SurveyCollector<'_> {
             let fields = collected.fields();
             database.add_tags(&policy.name, &name, collected.tags, &fields, self.options);
 
-            collected.extents.cold_sort_by_key(|extent| *extent.set.times().start());
+            collected.extents.sort_by_key(|extent| *extent.set.times().start());
             let all = collected.extents.into_iter().map(Arc::new).collect();
             let extents = MeasurementExtents { all, series: collected.series };
             let spans = extents.spans(self.options.span).into();
@@ -279,7 +279,7 @@ impl CollectedMeasurement {
     /// Returns the types of each field, with the type of its latest value first.
     fn fields(&self) -> TypesByField {
         let mut kinds: Vec<_> = self.latest_times.iter().collect();
-        kinds.cold_sort_by_key(|(_, last)| Reverse(**last));
+        kinds.sort_by_key(|(_, last)| Reverse(**last));
 
         let mut fields = TypesByField::new();
         for ((name, kind), _) in kinds {

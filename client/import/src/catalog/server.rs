@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use chrono::DateTime;
-use quorate_protocol::{change::PolicySpec, cold::ColdSort, schema::FieldType};
+use quorate_protocol::{change::PolicySpec, schema::FieldType};
 
 use super::{
     CatalogDatabase, CatalogMeasurement, CatalogPolicy, MeasurementOrigin, TagKeyFindings,
@@ -170,14 +170,14 @@ fn group_span(start: &str, end: &str) -> Option<TimeSpan> {
 
 fn have_overlap(groups: &[TimeSpan]) -> bool {
     let mut groups = groups.to_vec();
-    groups.cold_sort();
+    groups.sort_unstable();
     groups.windows(2).any(|pair| pair[1].first <= pair[0].last)
 }
 
 /// Clips the groups to the range `within`, and removes their overlaps. Groups can overlap after
 /// their duration was changed.
 fn clip_to_disjoint(mut groups: Vec<TimeSpan>, within: TimeSpan) -> Vec<TimeSpan> {
-    groups.cold_sort();
+    groups.sort_unstable();
     let mut spans: Vec<TimeSpan> = Vec::new();
     for group in groups {
         let first = spans.last().map_or(within.first, |before| before.last + 1);
@@ -348,7 +348,7 @@ async fn put_newest_types_first(
             match last_value(context, &scope, field, kinds, period.span).await? {
                 Some(last) => {
                     let newest = last.kind(kinds);
-                    kinds.cold_sort_by_key(|kind| Some(*kind) != newest);
+                    kinds.sort_by_key(|kind| Some(*kind) != newest);
                 }
                 None => mixed.push((field, kinds)),
             }

@@ -13,7 +13,6 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use quorate_client::{Batch, Client, Point, error::RowId};
 use quorate_protocol::{
-    cold::ColdSort,
     definition::{History, Tally},
     deletion::Deletion,
     id::{DeletionId, Version},
@@ -130,9 +129,9 @@ impl TargetComparison<'_> {
         if count * MAX_OVERREAD_FACTOR < map.schema(database, policy.id).measurements.len() {
             return Ok(false);
         }
-        all.cold_sort_by(|one, other| one.0.cmp(&other.0));
+        all.sort_by(|one, other| one.0.cmp(&other.0));
         self.read_target(None, all).await?;
-        all.cold_sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
+        all.sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
         Ok(true)
     }
 

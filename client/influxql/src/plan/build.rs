@@ -10,7 +10,7 @@ use std::{collections::HashSet, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use quorate_memory::MutexExt;
-use quorate_protocol::{cold::ColdSort, point::Value, schema::FieldType, select::Grid};
+use quorate_protocol::{point::Value, schema::FieldType, select::Grid};
 
 use super::{
     allowance::PlanningAllowance,
@@ -212,7 +212,7 @@ impl SelectPlan {
         for (branch, need) in needs.iter().enumerate() {
             branches.push(self.calls(*need, demand, branch, &mut pipelines)?);
         }
-        pipelines.cold_sort_by_key(|(call, _)| *call);
+        pipelines.sort_by_key(|(call, _)| *call);
         Ok((branches, pipelines.into_iter().map(|(_, pipeline)| pipeline).collect()))
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use quorate_protocol::{cold::ColdSort, schema::FieldType};
+use quorate_protocol::schema::FieldType;
 
 use super::{
     allowance::{NAME_BYTES, PlanningAllowance},
@@ -133,7 +133,7 @@ impl ExpandedColumns {
                 names.push((name, role));
             }
         }
-        names.cold_sort();
+        names.sort_unstable();
 
         // The column of a subquery is passed on with any values that it has taken from a tag.
         let are_columns = scope.has_only_subqueries();

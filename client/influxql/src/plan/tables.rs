@@ -7,7 +7,6 @@
 
 use bytes::Bytes;
 use quorate_protocol::{
-    cold::ColdSort,
     schema::FieldType,
     select::{Grouping, Selector},
 };
@@ -34,7 +33,7 @@ pub(super) fn grouping(scan: &ScanNode) -> Option<Grouping> {
 
     let mut selectors: Vec<_> =
         reductions.iter().flat_map(|reduction| reduction.aggregate.selectors()).copied().collect();
-    selectors.cold_sort_by_key(|selector| *selector as u8);
+    selectors.sort_by_key(|selector| *selector as u8);
     selectors.dedup();
 
     let has_text = reductions.iter().any(|reduction| reduction.kind == FieldType::String);

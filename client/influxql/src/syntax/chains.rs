@@ -6,8 +6,6 @@
 
 use std::{collections::HashMap, mem::take};
 
-use quorate_protocol::cold::ColdSort;
-
 use super::ast::{Cast, Expr, Input, Operator, Pattern, Select, Statement};
 
 /// A chain with fewer tests of one name than this is left unchanged.
@@ -90,7 +88,7 @@ fn merge_into_sets(operands: &mut Vec<Expr>, is_or: bool) {
     let mut chains: Vec<_> =
         by_name.into_iter().filter(|(_, at)| at.len() >= MIN_CHAIN_TESTS).collect();
     // Sort by first position, so that the result does not depend on the order of the hash map.
-    chains.cold_sort_by_key(|(_, at)| at.first().copied());
+    chains.sort_by_key(|(_, at)| at.first().copied());
 
     let mut sets = Vec::new();
     let mut is_gathered = vec![false; operands.len()];

@@ -21,7 +21,6 @@ use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all};
 use quorate_memory::MutexExt;
 use quorate_protocol::{
-    cold::ColdSort,
     id::{MetaIndex, NodeId},
     map::{ClusterMap, NodeState, apply_updates},
     message::{MetaGet, MetaSync, Ping},
@@ -130,7 +129,7 @@ impl ClientCore {
         voters.retain(|node| node.state == NodeState::Active);
         let needed = voters.len() / 2 + 1;
         connections.retain(|connection| voters.iter().any(|node| node.id == connection.node()));
-        connections.cold_sort_by_key(|connection| connection.node());
+        connections.sort_by_key(|connection| connection.node());
         connections.dedup_by_key(|connection| connection.node());
         if connections.len() < needed {
             return false;

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_protocol::{batch::Batch, cold::ColdSort};
+use quorate_protocol::batch::Batch;
 use quorate_segment::record;
 use tokio::time::Instant;
 
@@ -137,7 +137,7 @@ impl UnsavedRefusals {
     pub(super) fn lines(&self) -> Vec<u8> {
         // Restore the order of the pushes, because records are appended and answered in any order.
         let mut records: Vec<&RecordDelivery> = self.records.iter().collect();
-        records.cold_sort_by_key(|sent| (sent.place, sent.sequence));
+        records.sort_by_key(|sent| (sent.place, sent.sequence));
         let mut lines = Vec::<(&str, &RefusedSpoolLine)>::new();
         let mut room = DISK_BLOCK_BYTES;
         for refused in records.into_iter().map(|sent| &sent.refused) {

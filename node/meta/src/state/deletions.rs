@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 use quorate_protocol::{
     change::Outcome,
     code::Code,
-    cold::ColdSort,
     deletion::{Deletion, DeletionError, DeletionRequest, weight_of},
     id::{DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, Version},
     map::{ClusterMap, Database, Policy},
@@ -102,7 +101,7 @@ pub(super) fn delete(
 /// The stored form of the retired ids: their sorted list, or only their upper bound if `is_short`
 /// allows that and there are more than two.
 fn retire(mut ids: Vec<FieldId>, is_short: bool) -> Vec<FieldId> {
-    ids.cold_sort();
+    ids.sort_unstable();
     ids.dedup();
     match ids[..] {
         [_, _, .., last] if is_short => Deletion::all_up_to(last),

@@ -8,7 +8,6 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use quorate_protocol::{
     change::Outcome,
-    cold::ColdSort,
     id::{MetaIndex, PolicyId},
     map::{ClusterMap, Database, ForgetStep, Forgetting},
     restore::Unfinished,
@@ -23,7 +22,7 @@ pub(super) fn apply(map: &mut ClusterMap, index: MetaIndex, step: &ForgetStep) -
             state.round = index;
             state.policy = *policy;
             state.marked = fields.clone();
-            state.marked.cold_sort();
+            state.marked.sort_unstable();
         }
         ForgetStep::Keep { fields } => {
             let kept: BTreeSet<_> = fields.iter().copied().collect();

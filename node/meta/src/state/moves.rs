@@ -14,7 +14,6 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_protocol::{
     change::Outcome,
-    cold::ColdSort,
     id::{Epoch, NodeId, ShardId},
     map::{ClusterMap, Move, MoveReason, MoveStep, NewMove, Node, Shard},
 };
@@ -211,7 +210,7 @@ fn live_shards(
     if ids.is_empty() {
         return BTreeMap::new();
     }
-    ids.cold_sort();
+    ids.sort_unstable();
     let wanted = map.shards().filter(|place| ids.binary_search(&place.shard.id).is_ok());
     wanted.map(|place| (place.shard.id, place.shard.clone())).collect()
 }

@@ -10,7 +10,6 @@
 use quorate_protocol::{
     change::Outcome,
     code::Code,
-    cold::ColdSort,
     id::NodeId,
     map::{ClusterMap, Node, NodeState, Shard},
 };
@@ -115,7 +114,7 @@ fn hand_over(map: &mut ClusterMap, old: NodeId, new: NodeId) -> Result<(), Chang
         whole::note(map, shard, |known| {
             known.lacking.retain(|node| *node != old);
             known.lacking.push(new);
-            known.lacking.cold_sort();
+            known.lacking.sort_unstable();
         });
     }
     moves::hand_over(map, old, new);

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use quorate_protocol::{
     change::Outcome,
     code::Code,
-    cold::ColdSort,
     id::{GroupId, NodeId, PolicyId},
     map::{ClusterMap, Draining, Group, GroupCopies, Node, Policy, Wish},
 };
@@ -28,7 +27,7 @@ pub(super) fn wish(map: &mut ClusterMap, wish: Wish) -> Result<Outcome, ChangeRe
         Wish::Drain { node, leave } => {
             wishes.draining.retain(|known| known.node != node);
             wishes.draining.push(Draining { node, leave });
-            wishes.draining.cold_sort_by_key(|known| known.node);
+            wishes.draining.sort_by_key(|known| known.node);
         }
         Wish::StopDrain { node } => wishes.draining.retain(|known| known.node != node),
         Wish::Rebalance => wishes.rebalance = true,
@@ -85,7 +84,7 @@ pub(super) fn set_room(map: &mut ClusterMap, node: NodeId, has_room: bool) -> Ou
         if !has_room {
             full.push(node);
         }
-        full.cold_sort();
+        full.sort_unstable();
     }
     Outcome::Done
 }
@@ -126,13 +125,13 @@ pub(super) fn pin_copies(map: &mut ClusterMap, policy: PolicyId) {
 fn entries(policy: &Policy, copies: impl Fn(&Group) -> u32) -> Vec<GroupCopies> {
     let mut groups: Vec<(GroupId, u32)> =
         policy.groups.iter().map(|group| (group.id, copies(group))).collect();
-    groups.cold_sort();
+    groups.sort_unstable();
     let lasts = groups.chunk_by(|a, b| a.1 == b.1).filter_map(<[_]>::last);
     lasts.map(|&(last, copies)| GroupCopies { policy: policy.id, last, copies }).collect()
 }
 
 fn set_copies(map: &mut ClusterMap, mut entries: Vec<GroupCopies>) {
-    entries.cold_sort_by_key(|entry| (entry.policy, entry.last));
+    entries.sort_by_key(|entry| (entry.policy, entry.last));
     Arc::make_mut(&mut map.wishes).copies = Some(entries);
 }
 

@@ -19,7 +19,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_protocol::{cold::ColdSort, id::NodeId};
+use quorate_protocol::id::NodeId;
 use serde::Serialize;
 
 use super::HandoffError;
@@ -232,7 +232,7 @@ impl HandoffLog {
             }
         }
 
-        segments.cold_sort_by_key(|segment| segment.header.number);
+        segments.sort_by_key(|segment| segment.header.number);
         Ok((segments, next_number))
     }
 }

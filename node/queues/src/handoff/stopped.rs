@@ -8,8 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quorate_protocol::message::QueueVerified;
-use quorate_protocol::{cold::ColdSort, id::NodeId};
+use quorate_protocol::{id::NodeId, message::QueueVerified};
 
 use super::inspect::Look;
 use super::ledger;
@@ -119,6 +118,6 @@ fn segments(disk: &dyn Disk, target: NodeId, directory: &Path) -> io::Result<Vec
             segments.push(HintSegment { header, end, bytes, file: None, suspect: false });
         }
     }
-    segments.cold_sort_by_key(|segment| segment.header.number);
+    segments.sort_by_key(|segment| segment.header.number);
     Ok(segments)
 }

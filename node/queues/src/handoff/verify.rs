@@ -11,8 +11,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_protocol::message::QueueVerified;
-use quorate_protocol::{boxed, cold::ColdSort, id::NodeId};
+use quorate_protocol::{boxed, id::NodeId, message::QueueVerified};
 
 use super::accounts::HintAccounts;
 use super::ledger::{self, SLOT_FILES, is_slot};
@@ -57,7 +56,7 @@ impl Handoff {
             Ok((marks(&*disk, &directory), targets))
         };
         let (rest, mut targets) = self.executor.run(rest).await.map_err(io::Error::from)??;
-        targets.cold_sort();
+        targets.sort_unstable();
         let mut reports = vec![rest];
         for target in targets {
             let disk = Arc::clone(&self.disk);

@@ -17,8 +17,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_protocol::cold::ColdSort;
-
 use super::{
     EnvError,
     files::{DATA_FILE, prefetch_meta_pages},
@@ -213,7 +211,7 @@ impl Audit {
     pub fn check_large(mut self, may_delete: impl Fn(&[u8]) -> bool) -> Result<(), EnvError> {
         let mut large = std::mem::take(&mut self.large);
         large.retain(|large| may_delete(&large.key));
-        large.cold_sort_by_key(|large| large.page);
+        large.sort_by_key(|large| large.page);
         for together in large.chunks(PREFETCHED_VALUES) {
             self.prefetch(together.iter().map(|large| large.page));
             together.iter().try_for_each(|large| self.check_header(large.page, large.pages))?;

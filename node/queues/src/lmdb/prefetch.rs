@@ -14,8 +14,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_protocol::cold::ColdSort;
-
 use super::AccessPattern;
 use crate::platform::page_cache::{self, ThreadDiskUse};
 
@@ -191,7 +189,7 @@ impl Prefetcher {
 /// Sorts ranges of a file, and joins those with at most `gap` bytes between them.
 pub(super) fn joined(ranges: impl IntoIterator<Item = Range<u64>>, gap: u64) -> Vec<Range<u64>> {
     let mut ranges: Vec<_> = ranges.into_iter().collect();
-    ranges.cold_sort_by_key(|range| range.start);
+    ranges.sort_by_key(|range| range.start);
     ranges.dedup_by(|next, previous| {
         let is_close = next.start <= previous.end + gap;
         if is_close {

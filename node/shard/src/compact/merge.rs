@@ -13,7 +13,7 @@
 
 use std::sync::atomic::Ordering;
 
-use quorate_protocol::{cold::ColdSort, id::ShardId};
+use quorate_protocol::id::ShardId;
 
 use super::{
     cursor::CursorError,
@@ -294,7 +294,7 @@ fn pick(runs: &[SortedRun], min_runs: usize, limit: u64) -> Vec<SortedRun> {
         |run: &SortedRun| (run.bytes / TIER_BYTES).checked_ilog(4).map_or(0, |tier| tier + 1);
     let candidates = || runs.iter().filter(|run| may_merge(run, limit));
     let mut tiers: Vec<u32> = candidates().map(tier).collect();
-    tiers.cold_sort();
+    tiers.sort_unstable();
     let full = tiers.chunk_by(|a, b| a == b).find(|chunk| chunk.len() >= min_runs.max(2));
     let Some(full) = full.and_then(|chunk| chunk.first()) else {
         return Vec::new();

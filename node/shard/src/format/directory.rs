@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_protocol::{cold::ColdSort, id::ShardId};
+use quorate_protocol::id::ShardId;
 
 use crate::{
     config::Config,
@@ -70,7 +70,7 @@ pub(crate) fn list(root: &Path) -> Result<Vec<ShardId>, ShardError> {
             shards.push(ShardId(id));
         }
     }
-    shards.cold_sort();
+    shards.sort_unstable();
     Ok(shards)
 }
 

@@ -7,10 +7,7 @@
 
 use bytes::Buf;
 use heed::RoTxn;
-use quorate_protocol::{
-    cold::ColdSort,
-    id::{Sequence, Version},
-};
+use quorate_protocol::id::{Sequence, Version};
 
 use super::checksum;
 use crate::store::handle::ShardTables;
@@ -132,7 +129,7 @@ impl StateRecord {
     pub(crate) fn add(&mut self, run: Option<SortedRun>) {
         self.runs.extend(run);
         // A merge that began before a fold has the smaller id and may end later.
-        self.runs.cold_sort_by_key(|run| run.id);
+        self.runs.sort_by_key(|run| run.id);
     }
 
     /// The live run with this id.

@@ -39,10 +39,7 @@ use std::{
     },
 };
 
-use quorate_protocol::{
-    cold::ColdSort,
-    id::{Sequence, ShardId, Version},
-};
+use quorate_protocol::id::{Sequence, ShardId, Version};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -151,7 +148,7 @@ impl ShardStore {
         let ShardMarkers { lacking_by_shard: named, damaged_directories: aside } =
             markers::list(names, dir)?;
         ids.extend(named.keys());
-        ids.cold_sort();
+        ids.sort_unstable();
         ids.dedup();
 
         let open = OpenShards::new(dir, names, disk.clone(), config, key);

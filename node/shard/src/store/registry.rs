@@ -24,7 +24,7 @@ use std::{
     },
 };
 
-use quorate_protocol::{cold::ColdSort, id::ShardId};
+use quorate_protocol::id::ShardId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
@@ -348,7 +348,7 @@ impl OpenShardRegistry {
         }
         // Count the smallest shards against the memory limit first, because they gain most from
         // staying open.
-        idle.cold_sort_by_key(|(map_bytes, ..)| *map_bytes);
+        idle.sort_by_key(|(map_bytes, ..)| *map_bytes);
         let mut unused = Vec::with_capacity(idle.len());
         let mut page_tables = 0;
         for (map_bytes, id, sweeps, is_writable) in idle {

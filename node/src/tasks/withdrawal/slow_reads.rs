@@ -21,10 +21,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_memory::MutexExt;
-use quorate_protocol::{
-    cold::ColdSort,
-    message::{DiskVitals, Notice, ReadDiskVitals, Vitals},
-};
+use quorate_protocol::message::{DiskVitals, Notice, ReadDiskVitals, Vitals};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
@@ -196,7 +193,7 @@ async fn usual_latency(cx: &NodeContext) -> Option<Duration> {
     };
     let (_, mut figures) = tokio::join!(biased; latencies_of_others(cx), fetch);
 
-    figures.cold_sort();
+    figures.sort_unstable();
     let middle = figures.len().checked_sub(1)? / 2;
     // A figure of zero was rounded down, and would make any latency an outlier.
     Some(Duration::from_millis(figures[middle].max(1).into()))

@@ -5,8 +5,6 @@
 
 use std::{collections::HashMap, fs, io, path::Path};
 
-use quorate_protocol::cold::ColdSort;
-
 /// The names of the values of each type.
 #[derive(Default)]
 pub(super) struct CollectdTypesDb(HashMap<String, Vec<String>>);
@@ -30,7 +28,7 @@ impl CollectdTypesDb {
         }
         let entries = fs::read_dir(path)?.map(|entry| entry.map(|entry| entry.path()));
         let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
-        paths.cold_sort();
+        paths.sort_unstable();
         for path in paths {
             // Packages leave dangling links behind, and the other files may still have every type
             // that is sent.

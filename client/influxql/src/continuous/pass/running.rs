@@ -19,7 +19,6 @@ use quorate_client::{
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::MeasurementBuilder,
-    cold::ColdSort,
     hlc::MAX_CLOCK_SKEW_NS,
     id::{MetaIndex, Version},
     point::key::SeriesName,
@@ -189,7 +188,7 @@ impl ContinuousRunSource {
             .into_iter()
             .map(|(key, cells)| (key.clone(), SeriesName::parse(&key), cells))
             .collect();
-        all.cold_sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
+        all.sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
 
         let mut selected = ResultsToWrite::default();
         let is_read = comparison.read_together(&map, &mut all).await?;

@@ -14,9 +14,7 @@ use std::{
 };
 
 use heed::MdbError;
-use quorate_protocol::{
-    batch::Presence, cold::ColdSort, id::Sequence, point::key::measurement_of, usage::scale,
-};
+use quorate_protocol::{batch::Presence, id::Sequence, point::key::measurement_of, usage::scale};
 
 use super::tally::FootprintTally;
 use crate::{
@@ -93,7 +91,7 @@ impl BlockUsagePass {
         let mut runs = state.runs;
         let applied = state.applied;
         // Small runs are merged soon, so they are counted first.
-        runs.cold_sort_by_key(|run| Reverse(run.bytes));
+        runs.sort_by_key(|run| Reverse(run.bytes));
         let sample_bytes = SAMPLE_BLOCKS * at.shard.config.block_bytes.max(1) as u64;
         let stride = runs.iter().map(|run| run.bytes).sum::<u64>() / sample_bytes + 1;
         let rows = runs.iter().map(|run| run.rows).sum();

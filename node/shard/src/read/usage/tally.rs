@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 
 use quorate_protocol::{
-    cold::ColdSort,
     point::key::{measurement_of, tags_of, unescape_measurement, unescape_tag},
     usage::{Footprint, MeasurementFootprint, TagFootprint, scale},
 };
@@ -184,7 +183,7 @@ impl FootprintTally {
             measurements.push(counted.footprint(name, stored, rows, &mut self.sets));
         }
 
-        measurements.cold_sort_by(|a, b| a.name.cmp(&b.name));
+        measurements.sort_by(|a, b| a.name.cmp(&b.name));
 
         let deleted =
             |unpurged: &Unpurged| on_disk(unpurged.bytes, unpurged.series, self.stored_series);
@@ -213,7 +212,7 @@ impl MeasurementCounts {
             values: sets.take(*set),
         };
         let mut tags: Vec<TagFootprint> = self.tags.iter().map(tag).collect();
-        tags.cold_sort_by(|a, b| a.key.cmp(&b.key));
+        tags.sort_by(|a, b| a.key.cmp(&b.key));
         let counted = self.blocks.values + self.fresh_values;
         // If only a sample of the blocks was read, it may have missed all values of a tiny
         // measurement that shares its blocks with others. Every series has at least one value, so
