@@ -3,8 +3,6 @@
 //! Invariant: everything here takes its seed, clock and network as parameters, so a test that fails
 //! can be run again and fails alike. Used by the test binary, and by benches that need a network.
 
-pub mod archive;
-pub mod bad_disk;
 pub mod bad_sector;
 pub mod cluster;
 pub mod damage;
@@ -26,4 +24,5 @@ pub mod ql;
 pub mod raw;
 pub mod seams;
 pub mod shard;
-pub mod small_disk;
+
+pub use quorate_test_support::{archive, bad_disk, small_disk};

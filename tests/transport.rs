@@ -23,6 +23,3 @@ mod spec;
 mod streams;
 mod versions;
 mod world;
-
-#[path = "../protocol/tests/spec/mod.rs"]
-pub mod document;

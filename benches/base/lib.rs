@@ -12,7 +12,7 @@ pub mod scale;
 
 /// The load: a fleet of hosts that report their CPUs.
 pub mod fleet {
-    pub use quorate_cli_base::fleet::*;
+    pub use quorate_cli_hot::fleet::*;
 
     pub use crate::parts::*;
 }

@@ -4,7 +4,7 @@
 //! the protocol, the shard store and the hint queues.
 
 use bytes::Bytes;
-use quorate_cli_base::fleet::{FIELDS, MEASUREMENT, Row, Rows, Shape, tags};
+use quorate_cli_hot::fleet::{FIELDS, MEASUREMENT, Row, Rows, Shape, tags};
 use quorate_protocol::{
     batch::{Batch, ColumnRef, EncodeError, PartHeader, Selection, SeriesRef, encode_part},
     id::{BatchId, FieldId, ShardId, Version},

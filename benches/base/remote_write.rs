@@ -8,7 +8,7 @@ use std::{
     io,
 };
 
-use quorate_cli_base::fleet::{FIELDS, INTERVAL, MEASUREMENT, Row, Rows, Shape, tags};
+use quorate_cli_hot::fleet::{FIELDS, INTERVAL, MEASUREMENT, Row, Rows, Shape, tags};
 
 const NS_PER_MS: i64 = 1_000_000;
 /// A scrape takes up to this long, in milliseconds.

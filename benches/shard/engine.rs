@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_node_base::journal::{
+use quorate_node_queues::journal::{
     Committed, Durability, Journal, JournalConfig, JournalError, JournalHome, Sink,
 };
 use quorate_node_shard::{AdmitError, Config, Selecting, ShardStore, TimeSlice};

@@ -7,10 +7,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_node_base::{
-    handoff::{Handoff, HandoffConfig},
-    losses::Losses,
-};
+use quorate_node_disk::losses::Losses;
+use quorate_node_queues::handoff::{Handoff, HandoffConfig};
 use quorate_protocol::{batch::PartHeader, id::NodeId};
 use quorate_segment::{disk::SystemDisk, executor::Executor};
 use tokio::{task::JoinSet, time::sleep};

@@ -4,14 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_test_support::spec;
 use rustls::RootCertStore;
 use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::CertificateDer;
 
 use crate::{Identity, Kind, Roles, UnixTime, describe};
-
-#[path = "../../protocol/tests/spec/mod.rs"]
-mod spec;
 
 fn of_kind(kind: &str, at_least: usize) -> Vec<spec::Vector> {
     let all = spec::vectors(kind);

@@ -2,10 +2,9 @@
 //!
 //! Invariant: a module imports only modules that are listed after it in [`ORDER`].
 
-#[path = "../../tests/layers.rs"]
-mod check;
+use quorate_test_support::layers::{assert_order, imports, sources};
 
-use self::check::{assert_order, imports, sources};
+const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
 
 /// The modules from top to bottom, one layer on each line.
 #[rustfmt::skip]
@@ -28,12 +27,12 @@ const HANDLE: &str = "Client";
 
 #[test]
 fn modules_import_only_the_modules_below_them() {
-    assert_order(ORDER, &[FOREIGN, &[HANDLE]].concat());
+    assert_order(PACKAGE, ORDER, &[FOREIGN, &[HANDLE]].concat());
 }
 
 #[test]
 fn the_path_of_a_write_does_not_know_the_handle() {
-    let mut users = sources();
+    let mut users = sources(PACKAGE);
     users.retain(|source| imports(&source.code, source.path.iter().count()).contains(HANDLE));
     users.retain(|source| !["blocking", "read", "subscribe"].contains(&&source.module[..]));
     let paths: Vec<_> = users.iter().map(|source| &source.path).collect();

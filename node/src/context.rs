@@ -15,7 +15,7 @@ mod versions;
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_node_base::ticks::Ticks;
+use quorate_node_disk::ticks::Ticks;
 use quorate_protocol::{
     code::Code,
     encoding,

@@ -3,12 +3,11 @@
 //! Invariant: a module imports only modules that are listed after it in [`ORDER`]. Tests may import
 //! any module. Comments do not count.
 
-#[path = "../../tests/layers.rs"]
-mod check;
-
 use std::path::PathBuf;
 
-use self::check::{assert_order, imports, sources};
+use quorate_test_support::layers::{assert_order, imports, sources};
+
+const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
 
 /// The modules from top to bottom, one layer on each line.
 #[rustfmt::skip]
@@ -21,21 +20,21 @@ const ORDER: &[&str] = &[
     "context", "config", "clock", "routing", "limits", "peer", "notice", "data", "platform",
 ];
 
-/// Names at the root that belong to other crates, or exist only in tests.
+/// Names at the root that belong to other crates.
 #[rustfmt::skip]
 const FOREIGN: &[&str] = &[
     "meta", "shard", "journal", "handoff", "marks", "losses", "poison", "disk_watch",
-    "disk", "executor", "segment", "spec",
+    "disk", "executor", "segment",
 ];
 
 #[test]
 fn modules_import_only_the_modules_below_them() {
-    assert_order(ORDER, FOREIGN);
+    assert_order(PACKAGE, ORDER, FOREIGN);
 }
 
 /// Fails unless this code occurs, and only in these modules.
 fn assert_only_in(modules: &[&str], code: &str) {
-    let mut sources = sources();
+    let mut sources = sources(PACKAGE);
     sources.retain(|source| source.code.contains(code));
     assert!(!sources.is_empty(), "`{code}` has another name now");
     sources.retain(|source| !modules.contains(&&source.module[..]));
@@ -57,8 +56,10 @@ fn the_context_proposes_nothing() {
 
 #[test]
 fn all_lasting_tasks_come_from_the_layer_of_background_work() {
-    let spawn =
-        sources().into_iter().find(|source| source.path.ends_with("start/spawn.rs")).unwrap();
+    let spawn = sources(PACKAGE)
+        .into_iter()
+        .find(|source| source.path.ends_with("start/spawn.rs"))
+        .unwrap();
     let code = spawn.code.replace("service::NodeServices,", "");
     let at = |module| ORDER.iter().position(|layer| *layer == module).unwrap();
     let mut others = imports(&code, 2);

@@ -13,7 +13,8 @@
 // - `replica` is the way of all data into the shards, and `context` is the node's view of its
 //   cluster.
 // - `meta`, `shard`, `journal` and `handoff` store the data. They come from the crates
-//   `quorate-node-meta`, `quorate-node-shard` and `quorate-node-base`.
+//   `quorate-node-meta`, `quorate-node-shard` and `quorate-node-queues`, which all build on
+//   `quorate-node-disk`.
 
 mod anti_entropy;
 mod arrivals;
@@ -46,9 +47,6 @@ mod service;
 #[doc(hidden)]
 pub mod session;
 mod sink;
-#[cfg(test)]
-#[path = "../../protocol/tests/spec/mod.rs"]
-mod spec;
 #[doc(hidden)]
 pub mod start;
 mod tasks;
@@ -57,8 +55,9 @@ pub mod testing;
 #[doc(hidden)]
 pub mod tools;
 
-use quorate_node_base::{disk_watch, handoff, journal, losses, marks};
+use quorate_node_disk::{disk_watch, losses};
 use quorate_node_meta as meta;
+use quorate_node_queues::{handoff, journal, marks};
 use quorate_node_shard as shard;
 use quorate_segment::{self as segment, disk, executor};
 

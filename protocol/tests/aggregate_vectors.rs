@@ -8,8 +8,7 @@ use quorate_protocol::{
     schema::FieldType,
     select::{Evaluator, Grid, Grouping, Output, Reducer, Selection, Selector, SeriesAnswer},
 };
-
-use crate::spec::vectors;
+use quorate_test_support::spec::vectors;
 
 /// The series, which is no part of the encoding.
 const KEY: &str = "m";

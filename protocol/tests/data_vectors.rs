@@ -8,8 +8,7 @@ use quorate_protocol::{
     rows::{BlockError, Rows},
     schema::FieldType,
 };
-
-use crate::spec::{Vector, vectors};
+use quorate_test_support::spec::{Vector, vectors};
 
 fn field_id(vector: &Vector, name: &[u8], kind: FieldType) -> Option<FieldId> {
     vector.all("field").into_iter().find_map(|field| {

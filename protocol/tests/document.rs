@@ -20,8 +20,9 @@ use quorate_protocol::{
     message::*,
     restore::Metadata,
 };
+use quorate_test_support::spec::document;
 
-use crate::{describe::Types, spec::document};
+use crate::describe::Types;
 
 /// Every message, by op.
 macro_rules! messages {

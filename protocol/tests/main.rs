@@ -23,7 +23,6 @@ mod map_vectors;
 mod parts;
 mod placement_vectors;
 mod session;
-mod spec;
 mod vectors;
 
 /// Cargo does not look for tests here, so a file that is not listed above would never run.

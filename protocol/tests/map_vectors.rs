@@ -12,8 +12,7 @@ use quorate_protocol::{
     schema::FieldType,
     token::Token,
 };
-
-use crate::spec;
+use quorate_test_support::spec;
 
 const WEEK: i64 = 604_800_000_000_000;
 

@@ -18,12 +18,10 @@ use quorate_protocol::{
     point::text,
     rows::Rows,
 };
+use quorate_test_support::spec::{document, vector, vectors};
 use tokio_util::codec::Decoder;
 
-use crate::{
-    parts::{Fields, Part, seal},
-    spec::{document, vector, vectors},
-};
+use crate::parts::{Fields, Part, seal};
 
 /// A frame of the example session, which the side `from` must have sent.
 fn frame(name: &str, from: &str) -> Frame {

@@ -12,12 +12,10 @@ use quorate_protocol::{
     frame::{Frame, FrameCodec, FrameError},
     message::Cancel,
 };
+use quorate_test_support::spec::{all_vectors, document, unhex, vectors};
 use tokio_util::codec::{Decoder, Encoder};
 
-use crate::{
-    frames::cases,
-    spec::{all_vectors, document, unhex, vectors},
-};
+use crate::frames::cases;
 
 fn encode(frame: &Frame) -> Vec<u8> {
     let mut out = BytesMut::new();

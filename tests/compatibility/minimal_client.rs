@@ -14,11 +14,11 @@ use quorate_protocol::{
     id::MetaIndex,
     message::{ListDefinitions, MetaGet, ReadTimes, Request, Scan, Status, Tokens},
 };
+use quorate_test_support::spec::unhex;
 use quorate_tests::harness::{cluster::Cluster, limit::simulated, observe::TIME_LIMIT};
 use tokio::time::Instant;
 
 use super::session::{MAX_ANSWER, connect, decode, replay, series, write_and_read};
-use crate::transport::document::unhex;
 
 /// A frame of the frozen session.
 fn frame(name: &str) -> Frame {

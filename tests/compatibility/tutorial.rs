@@ -10,11 +10,11 @@ use quorate_protocol::{
     message::Propose,
     schema::FieldType,
 };
+use quorate_test_support::spec::vector;
 use quorate_tests::harness::{cluster::Cluster, limit::simulated, observe::TIME_LIMIT};
 use tokio::time::Instant;
 
 use super::session::{MAX_ANSWER, decode, write_and_read};
-use crate::transport::document::vector;
 
 fn frame(name: &str) -> Frame {
     decode(&vector("session", &format!("session-{name}")).bytes)

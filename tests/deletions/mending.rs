@@ -13,7 +13,7 @@ mod rules;
 use std::{path::PathBuf, sync::Mutex};
 
 use quorate_client::{Client, Query};
-use quorate_loader::mend::{Change, Choices, Error, Job, Mend, Outcome, Preview, Progress, Roots};
+use quorate_rewrite::{Change, Choices, Error, Job, Mend, Outcome, Preview, Progress, Roots};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     limit::simulated,

@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use quorate_client::{Client, Query, error::Code};
 use quorate_gateway::{Gateway, GatewayConfig};
-use quorate_loader::{
-    LoadOptions, Loader, MixedTypes, Source, dry_run,
-    mend::{Change, Choices, Job, Mend, Roots},
-};
+use quorate_loader::{LoadOptions, Loader, MixedTypes, Source, dry_run};
 use quorate_protocol::{id::NodeId, schema::FieldType};
+use quorate_rewrite::{Change, Choices, Job, Mend, Roots};
 use quorate_tests::harness::{
     cluster::{Cluster, host},
     limit::{real, simulated},

@@ -347,7 +347,16 @@ fn no_code_looks_at_the_text_of_an_error() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap();
     let looks = ["contains(", "starts_with(", "ends_with(", "find(", "=="];
     let mut looked_at = 0;
-    let crates = ["protocol", "certs", "client", "node", "node/queues", "node/meta", "node/shard"];
+    let crates = [
+        "protocol",
+        "certs",
+        "client",
+        "node",
+        "node/disk",
+        "node/queues",
+        "node/meta",
+        "node/shard",
+    ];
     let mut todo: Vec<_> = crates.map(|name| root.join(name).join("src")).into();
 
     while let Some(path) = todo.pop() {

@@ -24,7 +24,7 @@ use quorate_node::{
     config::NodeConfig,
     start::{Node, NodeEnv, StartError, StartMode},
 };
-pub use quorate_node_base::disk_watch::DiskFault;
+pub use quorate_node_disk::disk_watch::DiskFault;
 use quorate_protocol::{hello::MINOR, id::NodeId};
 use quorate_segment::disk::{Disk, FaultDisk, MemoryDisk, SystemDisk};
 use tempfile::TempDir;

@@ -4,11 +4,12 @@
 //! bound, and ends. Shared by the tests, which change inputs blindly for a bounded count, and by
 //! the targets of cargo-fuzz, which are guided by coverage; both begin with the same inputs.
 
-pub mod allocator;
 pub mod mutate;
 mod seal;
 pub mod seeds;
 pub mod targets;
+
+pub use quorate_test_support::allocator;
 
 /// A parser of untrusted bytes.
 #[derive(Clone, Copy)]

@@ -34,17 +34,16 @@ const EXEMPT: &[(&str, &str)] = &[
     ("client/import/src/checkpoints.rs", "appends lines whose loss is harmless"),
     ("client/import/src/state.rs", "appends lines whose loss is harmless"),
     ("client/influx-files/src/platform.rs", "a temporary file without a name"),
-    ("client/loader/src/mend/journal.rs", "streams, synced before the state that names them"),
     (
         "client/loader/src/rejects.rs",
         "a stream that may be a pipe, synced at checkpoints and at the end",
     ),
-    ("client/loader/src/state/lock.rs", "a lock"),
+    ("client/rewrite/src/journal.rs", "streams, synced before the state that names them"),
     (
         "client/src/spool/directory.rs",
         "an advisory note with a checksum, the name of a damaged file, and a synced draft with a name of its own",
     ),
-    ("node/queues/src/disk_watch/files.rs", "passes calls on"),
+    ("node/disk/src/disk_watch/files.rs", "passes calls on"),
     ("node/queues/src/handoff/ledger.rs", "two slots that are written in turn, to need no room"),
     ("node/queues/src/handoff/quarantine.rs", "an empty file, of which only the name counts"),
     (
@@ -52,7 +51,7 @@ const EXEMPT: &[(&str, &str)] = &[
         "a note with a checksum, which proves nothing if it is torn",
     ),
     ("node/queues/src/journal/spare.rs", "reused segments"),
-    ("node/queues/src/lmdb/lock.rs", "a lock"),
+    ("node/disk/src/lmdb/lock.rs", "a lock"),
     ("node/cli/src/bench/", "scratch files"),
     ("node/cli/src/children.rs", "a log"),
     ("node/cli/src/dev/directory.rs", "a lock"),

@@ -27,11 +27,11 @@ use quorate_protocol::{
     id::{MetaIndex, NodeId, Version},
     message::{Failure, Ping, Pong, Propose},
 };
+use quorate_test_support::spec::{document, vectors};
 use quorate_tests::harness::net::SimNet;
 use tokio_util::codec::Decoder;
 
 use super::{
-    document::{document, vectors},
     hostile::Raw,
     world::{CLUSTER, authorities, host, node_credentials, on, simulate},
 };

@@ -1,11 +1,11 @@
 //! Holds a node against the dialogues in the specification of the transport.
 
 use super::{
-    document::{Vector, unhex, vectors},
     hostile::Raw,
     world::{Node, host, on, simulate},
 };
 use quorate_protocol::hello::ALPN;
+use quorate_test_support::spec::{Vector, unhex, vectors};
 
 struct Dialogue {
     name: String,

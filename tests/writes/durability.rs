@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::{WriteOptions, write::CopyState};
-use quorate_node_base::journal::Durability;
+use quorate_node_queues::journal::Durability;
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, Version},

@@ -39,9 +39,6 @@ mod prune;
 mod restore;
 mod snapshot;
 #[cfg(test)]
-#[path = "../../../protocol/tests/spec/mod.rs"]
-mod spec;
-#[cfg(test)]
 mod tests;
 mod transfer;
 mod verify;

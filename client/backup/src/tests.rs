@@ -15,6 +15,7 @@ use quorate_protocol::{
     restore::Metadata,
     rows::{Column, Presence, Rows, Values, digest::Sum},
 };
+use quorate_test_support::spec;
 use tempfile::TempDir;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -27,7 +28,7 @@ use crate::{
         rows::{RowsFileEncoder, read_entries},
         seal, seal_as, unseal,
     },
-    list, prune, spec, verify,
+    list, prune, verify,
 };
 
 const CLUSTER: ClusterId = ClusterId(0xc1);

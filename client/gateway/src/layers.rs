@@ -2,8 +2,7 @@
 //!
 //! Invariant: a module imports only modules that stand after it in [`ORDER`].
 
-#[path = "../../../tests/layers.rs"]
-mod check;
+use quorate_test_support::layers::assert_order;
 
 /// The modules from top to bottom, one layer on each line.
 #[rustfmt::skip]
@@ -20,5 +19,5 @@ const ORDER: &[&str] = &[
 
 #[test]
 fn modules_import_only_the_modules_below_them() {
-    check::assert_order(ORDER, &[]);
+    assert_order(env!("CARGO_MANIFEST_DIR"), ORDER, &[]);
 }

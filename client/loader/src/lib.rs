@@ -48,8 +48,6 @@ pub mod foreign;
 mod history;
 mod input;
 mod loader;
-#[doc(hidden)]
-pub mod mend;
 mod options;
 mod parse;
 mod read;

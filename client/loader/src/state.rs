@@ -5,17 +5,13 @@
 //! A state is never used with another input or other options.
 
 mod file;
-pub(crate) mod lock;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
 use quorate_protocol::line::Options;
-use quorate_segment::disk::SystemDisk;
+use quorate_segment::{disk::SystemDisk, lock::StateFileLock};
 
-use self::{
-    file::{LoadPlan, LoadState, LoadStateStore},
-    lock::StateFileLock,
-};
+use self::file::{LoadPlan, LoadState, LoadStateStore};
 use crate::{
     error::Error,
     event::Event,

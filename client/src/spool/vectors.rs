@@ -12,6 +12,7 @@ use quorate_segment::{
     header::Parsed,
     record::{self, RecordMeta},
 };
+use quorate_test_support::spec;
 
 use super::{
     Executor, Spool, SpoolOwner, SpoolStore,
@@ -19,9 +20,6 @@ use super::{
     entry::{SpoolEntry, SpoolTotals},
 };
 use crate::core::versions::VersionRenewal;
-
-#[path = "../../../protocol/tests/spec/mod.rs"]
-mod spec;
 
 fn header_of(bytes: &[u8]) -> Header {
     match Header::parse(bytes) {

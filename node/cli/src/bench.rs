@@ -11,7 +11,7 @@ mod quic;
 mod write;
 
 use clap::Subcommand;
-use quorate_cli_base::bench::{memory, samples};
+use quorate_cli_hot::bench::{memory, samples};
 use quorate_client::Env;
 
 use super::{block_on, fail::Fail};

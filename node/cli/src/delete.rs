@@ -24,8 +24,8 @@ use quorate_client::{
     read::{Affected, Condition},
 };
 use quorate_influxql::field_condition;
-use quorate_loader::mend::Choices;
 use quorate_protocol::{map::ClusterMap, point::key::SeriesName, shell};
+use quorate_rewrite::Choices;
 use serde_json::{Value, json};
 
 pub(crate) use self::{

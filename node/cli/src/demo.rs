@@ -19,7 +19,7 @@ use std::{
 
 use clap::Args;
 use quorate_certs::Role;
-use quorate_cli_base::demo::{fleet, ledger, verify};
+use quorate_cli_hot::demo::{fleet, ledger, verify};
 use quorate_client::{Client, Env};
 
 use super::{

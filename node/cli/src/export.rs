@@ -4,7 +4,7 @@
 //! of that node answers, so that replicas can be compared.
 
 use clap::Args;
-use quorate_cli_base::query::print_lines;
+use quorate_cli_hot::query::print_lines;
 use quorate_client::{Client, Env, Query};
 use quorate_protocol::{consistency::Level, id::NodeId, map::ClusterMap};
 

@@ -32,7 +32,7 @@ use tokio::{
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
 
-use quorate_cli_base::transient::{Router, Transient};
+use quorate_cli_hot::transient::{Router, Transient};
 use quorate_gateway::Gateway;
 use quorate_node::config::HttpConfig;
 

@@ -6,7 +6,7 @@
 //! wrong usage.
 //!
 //! A release build does not optimise this crate. Work for each point, row or request belongs in
-//! `quorate-cli-base`.
+//! `quorate-cli-hot`.
 
 mod backup;
 mod bench;
@@ -65,13 +65,13 @@ pub mod writers;
 use std::{future::Future, process::ExitCode, sync::LazyLock};
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use quorate_cli_base::{
+use quorate_cli_hot::{
     allocator, fail, fields, legacy,
     logging::{self, tell, tell_with_help},
     output, piece, runtime, style, table, time,
 };
 #[doc(hidden)]
-pub use quorate_cli_base::{allocator::Allocator, fleet};
+pub use quorate_cli_hot::{allocator::Allocator, fleet};
 use quorate_client::Env;
 use quorate_protocol::hello::MINOR;
 

@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use bytesize::ByteSize;
 use documented::{Documented, DocumentedFields};
-use quorate_cli_base::allocator;
+use quorate_cli_hot::allocator;
 use quorate_gateway::GatewayConfig;
 use quorate_memory::{Limit, Machine, Part, format_size};
 use quorate_node::NodeConfig;

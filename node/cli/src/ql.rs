@@ -14,7 +14,7 @@ use std::io::{IsTerminal, Read, stdin};
 
 use clap::Args;
 use futures_util::StreamExt;
-use quorate_cli_base::query::printer::{Format, Look, Printer};
+use quorate_cli_hot::query::printer::{Format, Look, Printer};
 use quorate_client::{Client, Env};
 use quorate_influxql::{
     Bound, Command, Context, Engine, Error, Limits, Statement, WriteCounter, format::Epoch,

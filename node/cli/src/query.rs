@@ -10,7 +10,7 @@ mod tests;
 
 use bytes::Bytes;
 use clap::Args;
-use quorate_cli_base::query::{
+use quorate_cli_hot::query::{
     Answer,
     aggregate::Aggregate,
     format::{Format, Formatter},

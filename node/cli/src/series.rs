@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use clap::{Args, builder::NonEmptyStringValueParser};
-use quorate_cli_base::query::names;
+use quorate_cli_hot::query::names;
 use quorate_client::{Client, Env, Query, read::Listed};
 use quorate_protocol::map::ClusterMap;
 

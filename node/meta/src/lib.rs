@@ -76,13 +76,6 @@ mod zone_advice;
 mod zone_spread;
 
 #[cfg(test)]
-#[path = "../../../tests/harness/small_disk.rs"]
-#[allow(unreachable_pub, reason = "it is public where it comes from")]
-mod small_disk;
-#[cfg(test)]
-#[path = "../../../protocol/tests/spec/mod.rs"]
-mod spec;
-#[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod vectors;
@@ -96,7 +89,7 @@ use std::{
 use bytes::Bytes;
 use openraft::{BasicNode, error::Fatal};
 use quorate_memory::MutexExt;
-use quorate_node_base::{disk_watch, lmdb, ticks::Ticks};
+use quorate_node_disk::{disk_watch, lmdb, ticks::Ticks};
 use quorate_protocol::{
     boxed,
     change::{Change, Outcome},

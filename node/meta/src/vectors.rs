@@ -24,13 +24,13 @@ use quorate_protocol::{
     schema::FieldType,
     token::{Token, TokenHash},
 };
+use quorate_test_support::spec::{vector, vectors};
 
 use super::{
     command::LogCommand,
     machine::{decode_snapshot, encode_snapshot},
     state,
 };
-use crate::spec::{vector, vectors};
 
 /// Of the secret `secret`.
 const HASH: TokenHash = [

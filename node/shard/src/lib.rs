@@ -65,7 +65,7 @@ use std::{
 use dashmap::DashMap;
 use futures_util::FutureExt;
 use quorate_memory::MutexExt;
-use quorate_node_base::{
+use quorate_node_disk::{
     disk_watch::{self, Call, DiskWatch},
     lmdb,
     losses::{self, Losses},
@@ -100,13 +100,6 @@ mod image;
 mod read;
 #[doc(hidden)]
 pub mod retention;
-#[cfg(test)]
-#[path = "../../../tests/harness/small_disk.rs"]
-#[allow(unreachable_pub, reason = "it is public where it comes from")]
-mod small_disk;
-#[cfg(test)]
-#[path = "../../../protocol/tests/spec/mod.rs"]
-mod spec;
 mod store;
 mod strays;
 mod verify;

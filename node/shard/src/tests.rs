@@ -1,14 +1,5 @@
 //! Behaviour of the whole store, against a naive model of it.
 
-#[path = "../../../tests/harness/fuzz/allocator.rs"]
-#[allow(unreachable_pub, reason = "it is public where it comes from")]
-mod allocator;
-#[path = "../../../tests/harness/archive.rs"]
-#[allow(unreachable_pub, reason = "it is public where it comes from")]
-mod archive;
-#[path = "../../../tests/harness/bad_disk.rs"]
-#[allow(unreachable_pub, reason = "it is public where it comes from")]
-mod bad_disk;
 mod budgets;
 mod busy;
 mod cardinality;
@@ -61,5 +52,7 @@ mod vectors;
 mod waits;
 mod window_cache;
 
+use quorate_test_support::allocator::Counting;
+
 #[global_allocator]
-static ALLOCATOR: allocator::Counting = allocator::Counting;
+static ALLOCATOR: Counting = Counting;

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use quorate_node_base::ticks::Ticks;
+use quorate_node_disk::ticks::Ticks;
 use quorate_protocol::message::Notice;
 
 /// The log target of notices. Operators filter and alert by this released name, so it must not

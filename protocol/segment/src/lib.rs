@@ -27,9 +27,6 @@ pub mod proof;
 pub mod reader;
 pub mod record;
 pub mod renew;
-#[cfg(test)]
-#[path = "../../tests/spec/mod.rs"]
-mod spec;
 #[doc(hidden)]
 pub mod tail;
 pub mod trailer;

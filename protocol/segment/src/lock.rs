@@ -10,6 +10,12 @@ use std::{
     path::Path,
 };
 
+#[cfg(unix)]
+pub use self::state_file::StateFileLock;
+
+#[cfg(unix)]
+mod state_file;
+
 /// A file that stays locked for as long as this value lives.
 #[derive(Debug)]
 pub struct Lock {

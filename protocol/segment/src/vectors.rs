@@ -6,6 +6,8 @@
 
 use std::path::Path;
 
+use quorate_test_support::spec::{Vector, numbers, unhex, vector, vectors};
+
 use super::header::{Header, Kind, Parsed};
 use super::reader::{Found, Reader};
 use super::record::{self, RecordMeta};
@@ -13,7 +15,6 @@ use super::tail::{Quarantine, Tail};
 use super::writer::Writer;
 use super::{proof, trailer};
 use crate::disk::{Disk, MemoryDisk, Open};
-use crate::spec::{Vector, numbers, unhex, vector, vectors};
 
 fn header_of(vector: &Vector) -> Header {
     let kind = match vector.one("segment") {

@@ -3,7 +3,7 @@
 
 use quorate_client::read::Condition;
 use quorate_influxql::field_condition;
-use quorate_loader::mend::{Choices, Job, OnConflict};
+use quorate_rewrite::{Choices, Job, OnConflict};
 
 use super::{on_one_node, rewrite, stops, to_n, undoes_to};
 

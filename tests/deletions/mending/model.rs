@@ -10,7 +10,7 @@ use std::{
 };
 
 use quorate_client::read::{Condition, FieldType};
-use quorate_loader::mend::{Choices, Error, Job, Outcome, Progress};
+use quorate_rewrite::{Choices, Error, Job, Outcome, Progress};
 use quorate_tests::harness::{
     cluster::Plan,
     dice::Dice,

@@ -6,7 +6,7 @@ use std::{fs, time::Duration};
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
 use quorate_client::read::Condition;
 use quorate_influxql::continuous::Overwrite;
-use quorate_loader::mend::{Choices, Job, OnConflict, Rerun};
+use quorate_rewrite::{Choices, Job, OnConflict, Rerun};
 use quorate_tests::harness::ql::{put, ql};
 use serde_json::Value;
 use tempfile::TempDir;

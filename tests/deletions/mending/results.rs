@@ -15,7 +15,7 @@ use std::{
 
 use quorate_client::read::Condition;
 use quorate_influxql::continuous::{Overwrite, Selection};
-use quorate_loader::mend::{Choices, Error, Job, OnConflict, Outcome, Progress, QueryReport};
+use quorate_rewrite::{Choices, Error, Job, OnConflict, Outcome, Progress, QueryReport};
 use quorate_tests::harness::{
     cluster::Plan,
     dice::{Dice, Story},

@@ -4,8 +4,8 @@ use std::{fs, time::Duration};
 
 use quorate_client::{admin::DeleteQuery, read::FieldType};
 use quorate_influxql::field_condition;
-use quorate_loader::mend::{Choices, Job, Mend, OnConflict, Roots, Scale};
 use quorate_protocol::id::NodeId;
+use quorate_rewrite::{Choices, Job, Mend, OnConflict, Roots, Scale};
 use quorate_tests::harness::{
     cluster::{Plan, host},
     limit::simulated,

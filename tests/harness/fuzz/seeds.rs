@@ -10,13 +10,11 @@ use quorate_protocol::{
     frame::{Frame, FrameCodec},
     hash::series_hash,
 };
+use quorate_test_support::spec;
 use tokio_util::codec::Decoder;
 
 use super::Target;
 use crate::harness::archive::extract;
-
-#[path = "../../../protocol/tests/spec/mod.rs"]
-mod document;
 
 fn path_of(kind: &str, target: &Target) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz").join(kind).join(target.name)
@@ -53,7 +51,7 @@ pub fn write(target: &Target) {
 
 /// The bytes of all vectors of these kinds.
 pub(super) fn vectors(kinds: &[&str]) -> Vec<Vec<u8>> {
-    kinds.iter().flat_map(|kind| document::vectors(kind)).map(|vector| vector.bytes).collect()
+    kinds.iter().flat_map(|kind| spec::vectors(kind)).map(|vector| vector.bytes).collect()
 }
 
 /// The op and the body of each whole frame.
@@ -80,7 +78,7 @@ pub(super) fn lines() -> Vec<Vec<u8>> {
         b"m\\ x,t\\,a=b\\=c f=\"q\\\"q\" 1\n# note\n\nm v=1u\n".to_vec(),
         b"m v=1e308,w=-0.,x=.5 -9223372036854775806\nm v=\"\xff\xfe\"\n".to_vec(),
     ];
-    for vector in document::all_vectors() {
+    for vector in spec::all_vectors() {
         if vector.kind.starts_with("line") {
             texts.push(vector.bytes);
             texts.extend(vector.entries.into_iter().map(|(_, value)| value.into_bytes()));

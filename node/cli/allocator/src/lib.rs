@@ -6,7 +6,7 @@
 //! That cannot be the command, which a release build does not optimise. Nor can it be a crate that
 //! the command's library uses, because programs that link that library choose their own allocator.
 
-use quorate_cli_base::allocator::Allocator;
+use quorate_cli_hot::allocator::Allocator;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;

@@ -7,7 +7,7 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use clap::Args;
 use quorate_certs::Credentials;
-use quorate_cli_base::bench::flow;
+use quorate_cli_hot::bench::flow;
 use quorate_client::{Env, config::TransportConfig};
 use serde_json::json;
 

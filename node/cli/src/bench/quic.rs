@@ -13,7 +13,7 @@ use std::{
 use quorate_certs::{
     Authority, Config, Credentials, Existing, IssueError, Role, SERVER_NAME, UnixTime,
 };
-use quorate_cli_base::bench::flow;
+use quorate_cli_hot::bench::flow;
 use quorate_client::{Env, config::TransportConfig, transport::connection::client_config};
 use serde_json::Value;
 use tokio::{

@@ -14,7 +14,7 @@ use std::{path::PathBuf, pin::pin, sync::Arc, time::Duration};
 
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressDrawTarget};
-use quorate_cli_base::bench::{drive, submit, verify};
+use quorate_cli_hot::bench::{drive, submit, verify};
 use quorate_client::{Env, WriteOptions};
 use quorate_protocol::consistency::Level;
 

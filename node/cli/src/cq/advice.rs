@@ -5,8 +5,8 @@
 
 use std::ops::Range;
 
-use quorate_loader::mend::{Conversion, QueryReport, Remark};
 use quorate_protocol::{name::shell_word, shell};
+use quorate_rewrite::{Conversion, QueryReport, Remark};
 use serde_json::{Value, json};
 
 use crate::{delete::connection, query::tags::option, table::count, time::format_time};

@@ -15,7 +15,6 @@ use quorate_client::{
     admin::{ClusterMap, Definitions},
 };
 use quorate_influxql::continuous::{Outcome, Overwrite, Query, Selection, find};
-use quorate_loader::mend::{self, Advice, Choices, Job, Mend, Overwritten, Roots};
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     definition::{ContinuousQuery, Edit, QueryState, Tally},
@@ -23,6 +22,7 @@ use quorate_protocol::{
     name::shell_word,
     shell,
 };
+use quorate_rewrite::{Advice, Choices, Job, Mend, Overwritten, Roots};
 use serde_json::json;
 
 use super::{
@@ -299,7 +299,7 @@ impl<'a> PercentageBar<'a> {
     }
 
     /// Takes the bar away after a step, and words the step's error.
-    fn finish_step<T>(&self, result: Result<T, mend::Error>) -> Result<T, Fail> {
+    fn finish_step<T>(&self, result: Result<T, quorate_rewrite::Error>) -> Result<T, Fail> {
         self.clear();
         result.map_err(|error| explain_mend(&error))
     }
@@ -398,7 +398,7 @@ async fn overwrite(
     let job = Job {
         times,
         typed_times: typed(args.from)..typed(args.to),
-        backfill: Some(mend::Backfill {
+        backfill: Some(quorate_rewrite::Backfill {
             query: query.id,
             measurements,
             tags,

@@ -5,8 +5,8 @@
 
 use std::env;
 
-use quorate_loader::mend::Rerun;
 use quorate_protocol::name::shell_word;
+use quorate_rewrite::Rerun;
 
 use crate::{
     query::tags::{option, tag_options},

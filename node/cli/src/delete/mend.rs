@@ -1,4 +1,4 @@
-//! What `quorate rewrite` and `quorate delete --where` show and ask. `quorate_loader::mend` has
+//! What `quorate rewrite` and `quorate delete --where` show and ask. `quorate_rewrite` has
 //! their rules.
 //!
 //! Invariant: a dry run shows what the question on a terminal shows. Each printed command can be
@@ -15,8 +15,8 @@ use std::{
 use clap::Args;
 use indicatif::ProgressBar;
 use quorate_client::{Client, Env, read::Condition};
-use quorate_loader::mend::{Change, Choices, Error, Followers, Job, Mend, Outcome, Preview, Roots};
 use quorate_memory::MutexExt;
+use quorate_rewrite::{Change, Choices, Error, Followers, Job, Mend, Outcome, Preview, Roots};
 use rustix::fs::{Access, access};
 use serde_json::{Value, json};
 

@@ -10,7 +10,7 @@ use clap::{
     builder::{PossibleValuesParser, TypedValueParser},
 };
 use quorate_client::{Env, read::FieldType};
-use quorate_loader::mend::{Change, Choices, OnConflict, Scale};
+use quorate_rewrite::{Change, Choices, OnConflict, Scale};
 
 use super::{ExecutionFlags, SelectorFlags, mend};
 use crate::fail::Fail;

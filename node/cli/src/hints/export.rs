@@ -7,7 +7,7 @@
 use std::{io, path::PathBuf};
 
 use clap::Args;
-use quorate_cli_base::hints::Lines;
+use quorate_cli_hot::hints::Lines;
 use quorate_client::{Client, Env};
 use quorate_protocol::message::Hints;
 use quorate_status::STATUS_TIMEOUT;

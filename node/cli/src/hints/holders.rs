@@ -5,6 +5,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use quorate_client::{Client, Error};
+use quorate_node_queues::handoff::Stopped;
 use quorate_protocol::{
     id::{NodeId, ShardId},
     map::ClusterMap,
@@ -14,7 +15,6 @@ use quorate_status::Survey;
 
 use crate::{export::node_id, fail::Fail};
 use quorate_node::tools::DataDir;
-use quorate_node_base::handoff::Stopped;
 use quorate_segment::disk::SystemDisk;
 
 /// Timeout for one node to retry or drop its hints.

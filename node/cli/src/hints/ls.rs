@@ -2,6 +2,7 @@
 
 use clap::Args;
 use quorate_client::{Client, Env};
+use quorate_node_queues::handoff::MarkReason;
 use quorate_protocol::{
     id::NodeId,
     message::{MarkInfo, QueueStatus},
@@ -17,7 +18,6 @@ use crate::{
     table::{Table, bytes},
     time::format_time,
 };
-use quorate_node_base::handoff::MarkReason;
 
 const ABOUT: &str = "\
 A repair mark says that a replica may lack points of a shard between two times. A mark is set when a hint

@@ -3,8 +3,9 @@
 //! Invariant: memory does not grow with the number of hints, and no hint leaves its queue.
 
 use clap::Args;
-use quorate_cli_base::hints::hint_name;
+use quorate_cli_hot::hints::hint_name;
 use quorate_client::{Client, Env};
+use quorate_node_queues::handoff::Terminal;
 use quorate_protocol::{
     id::NodeId,
     message::{HintInfo, Hints},
@@ -21,7 +22,6 @@ use crate::{
     tell,
     time::format_time,
 };
-use quorate_node_base::handoff::Terminal;
 
 const ABOUT: &str = "\
 Examples:

@@ -6,7 +6,7 @@
 use std::{fs, path::PathBuf};
 
 use clap::ValueEnum;
-use quorate_cli_base::query::printer::Format;
+use quorate_cli_hot::query::printer::Format;
 use rustyline::{CompletionType, Config, error::ReadlineError, history::FileHistory};
 
 use super::{QlSession, complete::PromptCompleter, read};

@@ -4,7 +4,7 @@
 //! Invariant: all these commands select the same series for the same options.
 
 use clap::Args;
-use quorate_cli_base::query::zone::{Moment, Zone, parse_moment, parse_zone};
+use quorate_cli_hot::query::zone::{Moment, Zone, parse_moment, parse_zone};
 use quorate_client::{Query, read::Condition};
 use quorate_protocol::{
     consistency::Level,

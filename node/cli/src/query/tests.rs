@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use quorate_cli_base::query::{
+use quorate_cli_hot::query::{
     csv::Csv,
     format::{json_value, table},
     zone::{Zone, parse_zone},

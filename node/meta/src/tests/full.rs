@@ -1,8 +1,9 @@
 //! Nodes whose metadata is on a disk that is full: they wait, the others notice nothing but a node
 //! that is down, and afterwards everything goes on by itself.
 
+use quorate_test_support::small_disk::SmallDisk;
+
 use super::*;
-use crate::small_disk::SmallDisk;
 
 /// A cluster whose first nodes have small disks.
 async fn cluster(disks: &[SmallDisk]) -> Cluster {

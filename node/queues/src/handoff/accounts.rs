@@ -372,7 +372,7 @@ mod tests {
 
     #[test]
     fn the_books_are_stored_as_specified() {
-        use crate::spec::{numbers, vectors};
+        use quorate_test_support::spec::{numbers, vectors};
 
         for vector in vectors("accounts-snapshot") {
             let accounts = HintAccounts::from_snapshot(&vector.bytes).unwrap();

@@ -309,8 +309,10 @@ fn saved_read_position(
 
 #[cfg(test)]
 mod tests {
+    use quorate_test_support::spec::vectors;
+
     use super::*;
-    use crate::{disk::MemoryDisk, spec::vectors};
+    use crate::disk::MemoryDisk;
 
     #[test]
     fn reading_goes_on_where_the_specification_says() {

@@ -423,7 +423,7 @@ mod tests {
     }
     #[test]
     fn hints_are_kept_as_specified() {
-        for vector in crate::spec::vectors("quarantined") {
+        for vector in quorate_test_support::spec::vectors("quarantined") {
             let payload = Bytes::from(vector.bytes.clone());
             let hint = hint_of(RecordMeta::default(), &payload).unwrap();
             assert_eq!(hint.sequence.0, vector.number::<u64>("sequence"));

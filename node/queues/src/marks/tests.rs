@@ -53,7 +53,7 @@ async fn a_mark_ends_durably_unless_something_was_added_since_it_was_seen() {
 
 #[test]
 fn marks_are_stored_as_specified() {
-    for vector in crate::spec::vectors("mark") {
+    for vector in quorate_test_support::spec::vectors("mark") {
         let mark = Mark::parse(7, &Bytes::from(vector.bytes.clone())).unwrap();
         assert_eq!(mark.owner.0, vector.number::<u64>("owner"));
         assert_eq!(mark.reason.code(), vector.number::<u64>("reason"));

@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Buf;
-use quorate_node_base::platform::OPEN_WITHOUT_ACCESS_TIME;
+use quorate_node_disk::platform::OPEN_WITHOUT_ACCESS_TIME;
 use quorate_protocol::id::{DeletionId, Sequence, Version};
 use rustix::fs::{Mode, OFlags};
 

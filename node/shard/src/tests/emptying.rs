@@ -9,6 +9,7 @@ use std::{
 };
 
 use quorate_protocol::id::{Sequence, ShardId, Version};
+use quorate_test_support::small_disk::SmallDisk;
 
 use super::{
     rules::{Map, Rule, purge},
@@ -19,7 +20,6 @@ use crate::{
     disk_watch::DiskWatch,
     executor::Executor,
     fault::{Fault, Step},
-    small_disk::SmallDisk,
 };
 
 /// Stores about 160 KB with version 1, as a dense run.

@@ -10,10 +10,10 @@ use std::{
 };
 
 use quorate_protocol::{id::ShardId, rows::cut::Size};
+use quorate_test_support::archive::extract;
 use tempfile::TempDir;
 
 use super::{
-    archive::extract,
     rules::{Map, Rule, purge},
     support::*,
 };

@@ -8,9 +8,10 @@ use std::{
 };
 
 use quorate_protocol::id::{Sequence, ShardId, Version};
+use quorate_test_support::small_disk::SmallDisk;
 
 use super::support::*;
-use crate::{Config, EnvError, ScanFilter, ShardError, ShardStore, small_disk::SmallDisk};
+use crate::{Config, EnvError, ScanFilter, ShardError, ShardStore};
 
 const OTHER: ShardId = ShardId(8);
 

@@ -9,6 +9,7 @@ use quorate_protocol::{
     message::Image,
     schema::FieldType,
 };
+use quorate_test_support::small_disk::SmallDisk;
 use tempfile::TempDir;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
@@ -17,7 +18,6 @@ use crate::{
     DigestFilter, EnvError, ImageHome, ShardError, ShardStore,
     executor::Executor,
     fault::{Fault, Step},
-    small_disk::SmallDisk,
 };
 
 /// A store whose shard has had its dense pass.

@@ -10,9 +10,9 @@ use quorate_protocol::{
     message::IMAGE_PIECE,
     rows::{Rows, cut::Size},
 };
+use quorate_test_support::allocator::{allocated, peak_of};
 
 use super::{
-    allocator::{allocated, peak_of},
     skew::{self, Episode, Shape},
     support::*,
 };

@@ -3,8 +3,9 @@
 use std::{fs, os::unix::fs::symlink, path::Path};
 
 use quorate_protocol::id::ShardId;
+use quorate_test_support::bad_disk::BadDisk;
 
-use super::{bad_disk::BadDisk, support::*};
+use super::support::*;
 use crate::{AdmitError, EnvError, ScanFilter, ShardError, verify_dir};
 
 const OTHER: ShardId = ShardId(8);

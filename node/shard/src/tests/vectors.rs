@@ -3,16 +3,14 @@
 use std::fs;
 
 use quorate_protocol::id::{Sequence, Version};
+use quorate_test_support::spec::{unhex, vectors};
 
-use crate::{
-    format::{
-        directory,
-        packed::PackedPage,
-        run::BlockKey,
-        series,
-        state::{SortedRun, StateRecord},
-    },
-    spec::{unhex, vectors},
+use crate::format::{
+    directory,
+    packed::PackedPage,
+    run::BlockKey,
+    series,
+    state::{SortedRun, StateRecord},
 };
 
 #[test]

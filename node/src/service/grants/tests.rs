@@ -2,13 +2,11 @@
 
 use bytes::BytesMut;
 use quorate_protocol::frame::FrameCodec;
+use quorate_test_support::spec::vectors;
 use tokio_util::codec::Decoder;
 
 use super::*;
-use crate::{
-    session::{CHANGES, OPS},
-    spec::vectors,
-};
+use crate::session::{CHANGES, OPS};
 
 /// A request of each op and each change that has a vector.
 fn requests() -> Vec<Frame> {

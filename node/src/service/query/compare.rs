@@ -46,6 +46,9 @@ mod tests {
         let bucket = BucketDigest { part: 3, start: 6_000_000_000, cells: 2, digest };
         let payload = encode(&[bucket]);
         assert_eq!(payload.len(), BUCKET_DIGEST_BYTES);
-        assert!(crate::spec::vector("frame", "compared").bytes.ends_with(&payload), "{payload:?}");
+        assert!(
+            quorate_test_support::spec::vector("frame", "compared").bytes.ends_with(&payload),
+            "{payload:?}"
+        );
     }
 }

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use quorate_certs::Roles;
 use quorate_protocol::{id::MetaIndex, message::Propose};
+use quorate_test_support::spec::{document, vectors};
 
 use super::*;
-use crate::spec::{document, vectors};
 
 /// The cells of the rows of the document whose first cell is accepted.
 fn rows(section: &str, first: impl Fn(&str) -> bool) -> Vec<Vec<String>> {

@@ -309,14 +309,11 @@ fn unpack(
 }
 
 #[cfg(test)]
-#[path = "../../../tests/spec/mod.rs"]
-mod spec;
-
-#[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use quorate_test_support::spec::vectors;
 
-    use super::{spec::vectors, *};
+    use super::*;
 
     #[test]
     fn numbers_are_packed_as_specified() {

@@ -5,8 +5,8 @@ use std::{cell::Cell, time::Duration};
 use quorate_client::write::LineOptions;
 use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_influxql::continuous::Overwrite;
-use quorate_loader::mend::{Choices, Job, Mend, OnConflict};
 use quorate_protocol::schema::FieldType;
+use quorate_rewrite::{Choices, Job, Mend, OnConflict};
 use quorate_tests::harness::{
     limit::simulated,
     ql::{put, ql},

@@ -1,11 +1,11 @@
 //! A real file system with hardly any room: hints are refused and never acknowledged, ends are
 //! booked all the same, and everything goes on by itself once there is room.
 
+use quorate_test_support::small_disk::SmallDisk;
 use rustix::fs::FallocateFlags;
 
 use super::*;
 use crate::segment::{header, record};
-use crate::small_disk::SmallDisk;
 
 const SEGMENT: u64 = 64 << 10;
 const KIB: u64 = 1 << 10;

@@ -219,7 +219,8 @@ fn many_series_of_one_value_and_many_values_of_one_tag() {
 
 #[test]
 fn the_specification_s_keys_and_chunks() {
-    use crate::spec::{unhex, vectors};
+    use quorate_test_support::spec::{unhex, vectors};
+
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     for vector in vectors("shard-index-key") {
         let name = |key: &str| unhex(vector.one(key));

@@ -1,12 +1,12 @@
 //! Series are found by key, by id and in order, whether or not some of them are packed.
 
 use proptest::prelude::*;
+use quorate_test_support::spec::{unhex, vectors};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::*;
 use crate::{
     lmdb::{EnvError, EnvLimits, Environment, Table},
-    spec::{unhex, vectors},
     store::handle::{ShardEnv, TABLE_NAMES},
 };
 

@@ -121,7 +121,7 @@ fn too_many_buckets_are_refused() {
 
 #[test]
 fn the_specification_s_cells() {
-    for vector in crate::spec::vectors("digest-cell") {
+    for vector in quorate_test_support::spec::vectors("digest-cell") {
         let (kind, text) = vector.one("value").split_once(' ').unwrap();
         let values = match kind {
             "float" => Values::Float(vec![text.parse().unwrap()]),

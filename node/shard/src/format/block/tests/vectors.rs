@@ -4,9 +4,9 @@ use quorate_protocol::{
     batch::Batch,
     line::{Options, parse_into},
 };
+use quorate_test_support::spec::{Vector, unhex, vectors};
 
 use super::*;
-use crate::spec::{Vector, unhex, vectors};
 
 fn table(vector: &Vector) -> Option<VersionTable> {
     let [versions] = vector.all("table")[..] else { return None };

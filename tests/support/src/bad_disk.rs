@@ -1,7 +1,7 @@
 //! A real file system that has lost the end of its disk: reading there is an I/O error.
 //!
 //! Invariant: unmounted when this is dropped, also by a panic. Where nothing can be mounted, a line
-//! says so, which `.ci/run` takes for a failure. Included by the tests of the node.
+//! says so, which `.ci/run` takes for a failure.
 
 use std::{
     fs::{self, File},

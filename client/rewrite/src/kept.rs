@@ -113,7 +113,9 @@ pub(super) fn doubtful(kept: &KeptByReason) -> impl Iterator<Item = &WindowsBySe
 /// What a command does to the results of one continuous query.
 #[derive(Clone, Debug)]
 pub struct QueryReport {
+    /// The database of the query.
     pub database: String,
+    /// The name of the query.
     pub name: String,
     /// The policy of the results.
     pub policy: String,
@@ -121,16 +123,22 @@ pub struct QueryReport {
     pub computed: u64,
     /// The number of results that are removed, because they have no points left.
     pub removed: u64,
+    /// The results that may be wrong, by reason.
     pub remarks: Vec<Remark>,
 }
 
 /// The results of one query that may be wrong for one reason.
 #[derive(Clone, Debug)]
 pub struct Remark {
+    /// The number of results.
     pub count: u64,
+    /// The series that have such results.
     pub series: Vec<String>,
+    /// The fields that have such results.
     pub fields: Vec<String>,
+    /// The times of their windows.
     pub windows: Vec<Range<i64>>,
+    /// The reason, as text for the user.
     pub why: String,
     /// Whether the command has left them as they were.
     pub stays: bool,
@@ -168,9 +176,13 @@ impl QueryReport {
 /// then.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conversion {
+    /// The database and the policy of the results.
     pub place: Place,
+    /// The measurement of the results.
     pub measurement: String,
+    /// The name of the field.
     pub field: String,
+    /// The type that the field needs.
     pub kind: FieldType,
 }
 

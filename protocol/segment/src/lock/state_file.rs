@@ -1,7 +1,8 @@
-//! Ensures that only one load uses a state file.
+//! Ensures that only one process uses a state file, such as that of a load. Unlike a plain [`Lock`],
+//! it leaves no file behind.
 //!
 //! Invariants: a lock counts only if the locked file is still the one at the path. So a file that
-//! its holder has removed neither blocks nor admits another load. The operating system releases the
+//! its holder has removed neither blocks nor admits another process. The operating system releases the
 //! lock when the process ends.
 
 use std::{
@@ -11,24 +12,27 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_segment::lock::{self, Sharing};
+use super::{Lock, Sharing};
 
 /// An exclusive lock, held until this value is dropped.
 #[derive(Debug)]
-pub(crate) struct StateFileLock {
+pub struct StateFileLock {
     path: PathBuf,
-    _lock: lock::Lock,
+    _lock: Lock,
 }
 
 impl StateFileLock {
-    /// Locks the file `PATH.lock`; none if another load holds that lock.
-    pub(crate) fn take(path: &Path) -> io::Result<Option<Self>> {
+    /// Locks the file `PATH.lock`. Returns `None` if another holder has that lock.
+    ///
+    /// # Errors
+    /// The file cannot be created or locked.
+    pub fn take(path: &Path) -> io::Result<Option<Self>> {
         let mut name = path.as_os_str().to_owned();
         name.push(".lock");
         let path = PathBuf::from(name);
         loop {
             let file = File::options().write(true).create(true).truncate(false).open(&path)?;
-            let Some(lock) = lock::Lock::of(file, Sharing::Exclusive)? else { return Ok(None) };
+            let Some(lock) = Lock::of(file, Sharing::Exclusive)? else { return Ok(None) };
             // The previous holder may have removed the file since it was opened here. Then the loop
             // tries again.
             if has_name(lock.file(), &path)? {
@@ -41,7 +45,7 @@ impl StateFileLock {
 impl Drop for StateFileLock {
     fn drop(&mut self) {
         // The file is removed while it is still locked. A file that stays behind blocks no later
-        // load.
+        // holder.
         let _ = std::fs::remove_file(&self.path);
     }
 }

@@ -1,12 +1,8 @@
-//! Reads the test vectors out of the specification, for the tests of every crate (they include this
-//! file by its path).
+//! Reads the test vectors out of the specification, for the tests of every crate.
 //!
 //! Invariant: nothing in the document is silently skipped. The reader panics on a missing or
 //! unlisted file, on a malformed fence, head or line, on a kind without vectors, and on a missing
 //! entry.
-
-// Compiled into several test crates, none of which uses all of it.
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
 
 use std::{fmt::Debug, path::Path, str::FromStr};
 

@@ -20,7 +20,10 @@ use std::{
 
 use quorate_client::Batch;
 use quorate_influxql::continuous::Place;
-use quorate_segment::disk::{self, Disk, SystemDisk};
+use quorate_segment::{
+    disk::{self, Disk, SystemDisk},
+    lock::StateFileLock,
+};
 
 use super::{
     Error, Result,
@@ -28,7 +31,6 @@ use super::{
     points::{PointSet, parse},
     state::{ChecksummedRange, ResultPiece, RewritePiece, RewriteState},
 };
-use crate::state::lock::StateFileLock;
 
 const STATE_FILE: &str = "state.json";
 const RESULT_FILES: [&str; 2] = ["results-before.lp.zst", "results-after.lp.zst"];

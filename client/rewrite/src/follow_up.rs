@@ -26,7 +26,9 @@ const MAX_RERUNS: usize = 10;
 /// A suggestion to repeat the command for another time range of one policy.
 #[derive(Clone, Debug)]
 pub struct Rerun {
+    /// The name of the policy.
     pub policy: String,
+    /// The times to select, in nanoseconds.
     pub times: Range<i64>,
     /// Further conditions on tags.
     pub tags: Vec<TagMatch>,

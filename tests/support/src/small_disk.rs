@@ -1,8 +1,7 @@
 //! A real file system with little room.
 //!
 //! Invariant: unmounted when this is dropped, also by a panic. Where nothing can be mounted, a line
-//! says so, which `.ci/run` takes for a failure. Used by tests of full disks; the node's own
-//! include this file.
+//! says so, which `.ci/run` takes for a failure.
 //!
 //! A deleted file keeps its room while any process has it open, and a child that another test is
 //! starting has a copy of every descriptor until it runs its program. The room that a test sees

@@ -12,13 +12,9 @@
 //! each node. Without it everything is a tenth of that, once; with `--quick` it shows no more than
 //! that the benchmark works.
 
-#[path = "repair/compare.rs"]
 mod compare;
-#[path = "repair/live.rs"]
 mod live;
-#[path = "repair/planning.rs"]
 mod planning;
-#[path = "repair/world.rs"]
 mod world;
 
 use std::{

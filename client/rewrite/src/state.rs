@@ -130,9 +130,13 @@ impl RewriteState {
 /// The saved values of one measurement in one policy.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Counts {
+    /// The name of the policy.
     pub policy: String,
+    /// The name of the measurement.
     pub measurement: String,
+    /// The number of series.
     pub series: u64,
+    /// The number of values.
     pub values: u64,
     /// Ranges that include the times of all values.
     pub times: Ranges,

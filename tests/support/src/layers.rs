@@ -1,5 +1,5 @@
 //! Checks that the top-level modules of a crate depend on each other in one direction only. A
-//! crate includes this file in its own `layers.rs`, which has its order.
+//! crate has its order in its own `layers.rs`.
 //!
 //! Invariant: every module has a place in the order. Tests may import any module. Comments do not
 //! count.
@@ -11,11 +11,11 @@ use std::{
 };
 
 /// A source file without its comments and its tests.
-pub(super) struct Source {
+pub struct Source {
     /// The path below `src`.
-    pub(super) path: PathBuf,
-    pub(super) module: String,
-    pub(super) code: String,
+    pub path: PathBuf,
+    pub module: String,
+    pub code: String,
 }
 
 fn files_in(directory: &Path) -> Vec<PathBuf> {
@@ -23,9 +23,9 @@ fn files_in(directory: &Path) -> Vec<PathBuf> {
     entries.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
 }
 
-/// The source files of the crate that includes this file.
-pub(super) fn sources() -> Vec<Source> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+/// The source files of the crate in the directory `package`.
+pub fn sources(package: &str) -> Vec<Source> {
+    let root = Path::new(package).join("src");
     let source = |file: PathBuf| {
         let path = file.strip_prefix(&root).unwrap().to_owned();
         let stem = path.with_extension("");
@@ -48,7 +48,7 @@ fn is_in_name(character: char) -> bool {
 
 /// The first name of every path that begins at the crate's root. `depth` is the number of `super`s
 /// that lead there.
-pub(super) fn imports(code: &str, depth: usize) -> BTreeSet<&str> {
+pub fn imports(code: &str, depth: usize) -> BTreeSet<&str> {
     let mut names = Vec::new();
     for root in ["crate::".to_owned(), "super::".repeat(depth)] {
         for rest in code.split(&root).skip(1) {
@@ -74,10 +74,10 @@ pub(super) fn imports(code: &str, depth: usize) -> BTreeSet<&str> {
     first.filter(|name| !name.is_empty()).collect()
 }
 
-/// Fails if a module imports one that stands before it in `order`. `foreign` has the names at the
-/// crate's root that any module may import.
-pub(super) fn assert_order(order: &[&str], foreign: &[&str]) {
-    let sources = sources();
+/// Fails if a module of the crate in `package` imports one that stands before it in `order`.
+/// `foreign` has the names at the crate's root that any module may import.
+pub fn assert_order(package: &str, order: &[&str], foreign: &[&str]) {
+    let sources = sources(package);
     let modules: BTreeSet<&str> = sources.iter().map(|source| &source.module[..]).collect();
     assert_eq!(modules, order.iter().copied().collect(), "every module needs a place in ORDER");
     let mut upwards = Vec::new();

@@ -19,6 +19,7 @@ use super::{
 /// The findings of a survey, apart from the [`Counts`](super::Counts).
 #[derive(Debug, Default)]
 pub struct Preview {
+    /// Some of the values that change.
     pub examples: Vec<Example>,
     /// The number of deletion records that the mend is expected to add.
     pub records: usize,
@@ -39,7 +40,9 @@ pub struct Preview {
 /// A value as a line, before and after.
 #[derive(Debug)]
 pub struct Example {
+    /// The stored value.
     pub before: String,
+    /// The new value, if there is one.
     pub after: Option<String>,
 }
 

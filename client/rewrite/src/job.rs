@@ -27,14 +27,19 @@ use super::{
 /// policy, measurement or field.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Job {
+    /// The name of the database.
     pub database: String,
+    /// The selected policy.
     pub policy: Option<String>,
+    /// The selected measurement.
     pub measurement: Option<String>,
+    /// The selected field.
     pub field: Option<String>,
     /// The conditions on tags, which must all hold.
     pub tags: Vec<Condition>,
     /// The condition on the fields of a point.
     pub filter: Option<Condition>,
+    /// The selected times, in nanoseconds.
     pub times: Range<i64>,
     /// The time range with `now` taken as the Unix epoch. It lets a command with `now-1h` recognise
     /// its earlier run.
@@ -53,25 +58,38 @@ pub struct Job {
 /// What a rewrite changes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Change {
+    /// The policy that the values move to.
     pub policy: Option<String>,
+    /// The new name of the measurement.
     pub measurement: Option<String>,
+    /// The new name of the field.
     pub field: Option<String>,
     /// The new values of tags. `None` removes a tag.
     pub tags: BTreeMap<String, Option<String>>,
+    /// How numbers are scaled.
     pub scale: Option<Scale>,
+    /// The new type of the values.
     pub kind: Option<FieldType>,
 }
 
 /// The decisions that only the user can make. Each field is the flag of the same name.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Choices {
+    /// Only show what would change.
     pub dry_run: bool,
+    /// What to do if the target already has a different value.
     pub on_conflict: Option<OnConflict>,
+    /// Round the values that their new type cannot hold exactly.
     pub round: bool,
+    /// Leave out the values that cannot be converted.
     pub skip_invalid: bool,
+    /// Leave out the values that are older than the retention of the target.
     pub skip_expired: bool,
+    /// Leave out the values that an earlier run has scaled.
     pub skip_scaled: bool,
+    /// No sender writes the old type any more, although the field has recent values.
     pub senders_stopped: bool,
+    /// Continue if values have changed since they were saved, and leave those as they are.
     pub keep_changed: bool,
     /// The number of a further run of a finished job, or zero for the next one.
     pub again: Option<u32>,

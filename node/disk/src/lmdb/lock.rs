@@ -174,8 +174,10 @@ pub fn remove_lock(path: &Path) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_test_support::small_disk::SmallDisk;
+
     use super::*;
-    use crate::{lmdb, small_disk::SmallDisk};
+    use crate::lmdb;
 
     const READERS: u32 = 16;
 

@@ -1,5 +1,7 @@
+//! This crate serves only Quorate's own crates, and has no stable API.
+//!
 //! Renames, converts and deletes stored values. Such a rewrite is called a *mend* here.
-//! `quorate rewrite` and `quorate delete --where` are thin wrappers around this module.
+//! `quorate rewrite` and `quorate delete --where` are thin wrappers around this crate.
 //!
 //! A mend works like an undo/redo log. It first surveys the selected values, and saves them to
 //! files in pieces, each with its old and new values. It then applies the pieces by one of three
@@ -105,7 +107,7 @@ type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Returns from the function with an `Error` that has this formatted message.
 macro_rules! stop {
-    ($($text:tt)*) => { return Err($crate::mend::Error::new(format!($($text)*))) };
+    ($($text:tt)*) => { return Err($crate::Error::new(format!($($text)*))) };
 }
 use stop;
 
@@ -140,13 +142,16 @@ pub struct Outcome {
     /// Saved values that were not written, because they were skipped or have expired, or because
     /// another value is now stored at their series and time.
     pub unwritten: u64,
+    /// What remains to be done.
     pub advice: Advice,
 }
 
 /// The effect of a mend on continuous queries, and the commands that complete it.
 #[derive(Clone, Debug, Default)]
 pub struct Advice {
+    /// The repetitions that cover values which arrived later.
     pub reruns: Vec<Rerun>,
+    /// The fields of results that need another type.
     pub conversions: Vec<Conversion>,
     /// Each query comes after those that feed it.
     pub results: Vec<QueryReport>,
@@ -266,6 +271,7 @@ impl<'a> Mend<'a> {
         !self.is_resumed
     }
 
+    /// The job that this run carries out.
     pub fn job(&self) -> &Job {
         &self.state.job
     }

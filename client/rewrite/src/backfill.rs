@@ -32,9 +32,11 @@ use super::{
 pub struct Backfill {
     /// The id of the query.
     pub query: u64,
-    /// The selected measurements, tags and fields, as in a [`Selection`].
+    /// The selected measurements, as in a [`Selection`].
     pub measurements: Vec<String>,
+    /// The conditions on the tags of the selected series.
     pub tags: Vec<TagMatch>,
+    /// The selected fields.
     pub fields: Vec<String>,
     /// Whether it also deletes the results whose points were all deleted.
     pub prunes: bool,
@@ -50,6 +52,7 @@ impl Backfill {
 /// What a backfill has done, or would do.
 #[derive(Debug, Default)]
 pub struct Overwritten {
+    /// The results that are written.
     pub outcome: Outcome,
     /// The number of deleted results.
     pub pruned: u64,
@@ -62,6 +65,7 @@ pub struct Overwritten {
 }
 
 impl Overwritten {
+    /// Whether no result is added, replaced or deleted.
     pub const fn changes_nothing(&self) -> bool {
         self.outcome.tally.added + self.outcome.tally.replaced + self.pruned == 0
     }

@@ -9,13 +9,9 @@
 //! goals (`GOAL`). `--full` does what the goals are measured by, five times. Without it everything
 //! is a tenth of that, once; with `--quick` it shows no more than that the benchmark works.
 
-#[path = "shard/compare.rs"]
 mod compare;
-#[path = "shard/engine.rs"]
 mod engine;
-#[path = "shard/rest.rs"]
 mod rest;
-#[path = "shard/spool.rs"]
 mod spool;
 
 use std::{

@@ -2,8 +2,9 @@
 
 use std::{fs, sync::mpsc, thread, time::Duration};
 
+use quorate_test_support::small_disk::SmallDisk;
+
 use super::*;
-use crate::small_disk::SmallDisk;
 
 const LIMITS: EnvLimits = EnvLimits { map_bytes: 128 << 10, max_map_bytes: 4 << 20, readers: 16 };
 

@@ -13,19 +13,12 @@
 //! With `steps` as its first word, the benchmark grows the dimensions by a tenth at a time instead:
 //! see [`steps`]. `--quick` alone tries both forms.
 
-#[path = "growth/cases.rs"]
 mod cases;
-#[path = "growth/cluster.rs"]
 mod cluster;
-#[path = "growth/meter.rs"]
 mod meter;
-#[path = "growth/prometheus.rs"]
 mod prometheus;
-#[path = "growth/servers.rs"]
 mod servers;
-#[path = "growth/steps.rs"]
 mod steps;
-#[path = "growth/walks.rs"]
 mod walks;
 
 use std::{

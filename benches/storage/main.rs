@@ -3,14 +3,12 @@
 //! `cargo bench -p quorate-benches --bench storage [-- FILTER]`
 //!
 //! Groups `shard` (append, compact, scan, aggregate) and `handoff` (append, drain, open), on a real
-//! disk. Short, for watching changes: criterion compares with the run before. `shard.rs` measures
+//! disk. Short, for watching changes: criterion compares with the run before. `shard` measures
 //! with more data.
 
-#[path = "storage/cluster.rs"]
 mod cluster;
-#[path = "storage/delivery.rs"]
 mod delivery;
-#[path = "shard/engine.rs"]
+#[path = "../shard/engine.rs"]
 mod engine;
 
 use std::{
@@ -30,7 +28,7 @@ use criterion::{
     measurement::WallTime,
 };
 use quorate_benches::fleet::{BATCH_ROWS, FIELDS, Parts, Shape};
-use quorate_node_base::handoff::{Handoff, HandoffConfig};
+use quorate_node_queues::handoff::{Handoff, HandoffConfig};
 use quorate_node_shard::{Config, ScanFilter, ShardStore};
 use quorate_protocol::{
     id::{NodeId, ShardId},
