@@ -12,7 +12,7 @@
 //! pass that rewrites runs of format 1.
 //!
 //! The [`watchdog`] reports jobs that hang, and [`refusals`] reports jobs that produce an
-//! unreadable block.
+//! unreadable block. [`oversized`] rewrites blocks that only looked damaged.
 
 mod convert;
 pub(super) mod cursor;
@@ -21,6 +21,7 @@ pub(super) mod draft;
 mod fold_timing;
 pub(super) mod interleave;
 pub(super) mod merge;
+pub(super) mod oversized;
 pub(super) mod prune;
 pub(super) mod purge;
 mod ranges;

@@ -9,7 +9,10 @@ use documented::{Documented, DocumentedFields};
 use quorate_protocol::message::IMAGE_PIECE;
 use serde::{Deserialize, Serialize};
 
-use super::MAX_INGEST_BYTES;
+/// The maximum size of one ingest, as `SeriesRows::ingest_bytes` counts it. With less, runs would
+/// be small and merged more often. With more, an ingest would take more memory than a fold with the
+/// default settings, and would delay the shard's folds for longer.
+pub const MAX_INGEST_BYTES: usize = 32 << 20;
 
 /// The shard store. Writes first stay in memory: they are fresh. A fold writes the fresh data of a
 /// shard to its file, as a sorted run. A merge makes one run out of several. A dense pass rewrites

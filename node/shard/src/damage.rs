@@ -2,10 +2,8 @@
 //!
 //! Invariant: the node keeps damaged data for the operator until the shard is dropped.
 //!
-//! [`remove_blocks`] removes damaged blocks and keeps copies in [`quarantine`]. [`reset`] replaces
-//! all files of a shard. [`oversized`] rewrites blocks that only looked damaged.
+//! [`remove_blocks`] removes damaged blocks, and keeps copies in
+//! [quarantine](crate::format::quarantine). [`reset`] replaces all files of a shard.
 
-pub(super) mod oversized;
-pub(super) mod quarantine;
 pub(super) mod remove_blocks;
 pub(super) mod reset;

@@ -30,9 +30,8 @@ use quorate_protocol::{
     rows::Rows,
 };
 
-use super::{
-    ShardGone, ShardStore, StoreState, format::summary::PurgeMark, store::slot::ShardStateSlot,
-};
+use super::format::summary::PurgeMark;
+use crate::error::ShardGone;
 
 /// Finds the deletions of a shard's database, if it has any. It fails for a shard that is no longer
 /// in the map, because the deletions of such a shard may be forgotten.
@@ -167,6 +166,24 @@ impl PurgeMarks {
         }
         has_pending
     }
+
+    /// Returns the deletions that `read_map` finds for a new run, and lowers the shard's mark to
+    /// the last of them if it is ahead.
+    pub(super) fn lower_for_run(
+        &self,
+        shard: ShardId,
+        read_map: impl FnOnce() -> Option<ShardDeletions>,
+    ) -> Option<ShardDeletions> {
+        // Take the lock before reading the map, so that no read confirms the mark against a newer
+        // map than this one.
+        let mut marks = self.0.locked();
+        let deletions = read_map();
+        let mark = deletions
+            .as_ref()
+            .and_then(|deletions| deletions.mark_at(purged(&mut marks, shard, deletions)));
+        put(&mut marks, shard, mark.map(HeldPurgeMark::new));
+        deletions
+    }
 }
 
 fn purged(
@@ -182,70 +199,4 @@ fn put(marks: &mut BTreeMap<ShardId, HeldPurgeMark>, shard: ShardId, mark: Optio
         Some(mark) => marks.insert(shard, mark),
         None => marks.remove(&shard),
     };
-}
-
-impl ShardStore {
-    /// Tells the store where it finds the deletions of its shards. Only the first call counts.
-    pub fn apply_deletions(&self, source: DeletionSource) {
-        self.inner.deletion_source.get_or_init(|| source);
-    }
-
-    /// The series and bytes that a purge will free in a shard, or `None` if no deletion is pending.
-    /// The numbers are 0 until the purge has examined the shard. This call does no I/O.
-    pub fn unpurged(&self, shard: ShardId) -> Option<Unpurged> {
-        let slot = self.inner.slot(shard).filter(|slot| slot.stored().runs > 0)?;
-        let deletions = self.inner.deletions(shard).ok()??;
-        self.inner.open.marks.has_pending(shard, &deletions).then(|| slot.unpurged())
-    }
-
-    /// The shards that still hold deleted values because their purge has failed or cannot begin,
-    /// each with the cause.
-    pub fn failed_purges(&self) -> Vec<(ShardId, String)> {
-        let slots = self.inner.slots_snapshot();
-        let cause = |slot: &ShardStateSlot| {
-            if slot.has_damaged_blocks() {
-                Some("it has damaged blocks, which must be repaired first".to_owned())
-            } else {
-                slot.purge_failure().clone()
-            }
-        };
-        let failed = slots.iter().filter_map(|slot| Some((slot.id, cause(slot)?)));
-        failed.filter(|(shard, _)| self.unpurged(*shard).is_some()).collect()
-    }
-}
-
-impl StoreState {
-    /// The deletions of a shard's database, if it has any.
-    pub(super) fn deletions(&self, shard: ShardId) -> Result<Option<ShardDeletions>, ShardGone> {
-        let mut found = self.deletion_source.get().map_or(Ok(None), |source| source(shard))?;
-        // Widen the times to the latest row that the shard may hold. The map was read first, so a
-        // run that begins too late to be counted here knows all deletions in that map.
-        if let Some(ShardDeletions { times, .. }) = &mut found
-            && let Some(slot) = self.slot(shard)
-        {
-            times.end = times.end.max(slot.latest_possible().saturating_add(1));
-        }
-        Ok(found)
-    }
-
-    /// The deletions that a new run with rows up to the time `latest` must leave out. The caller
-    /// holds the shard's write lock. After a start the map may be behind the mark, which then falls
-    /// back to the last deletion that the run respects.
-    pub(super) fn deletions_for_run(
-        &self,
-        slot: &ShardStateSlot,
-        latest: i64,
-    ) -> Option<ShardDeletions> {
-        let shard = slot.id;
-        slot.note_begun(latest);
-        // Take the lock before reading the map, so that no read confirms the mark against a newer
-        // map than this one.
-        let mut marks = self.open.marks.0.locked();
-        let deletions = self.deletions(shard).ok().flatten();
-        let mark = deletions
-            .as_ref()
-            .and_then(|deletions| deletions.mark_at(purged(&mut marks, shard, deletions)));
-        put(&mut marks, shard, mark.map(HeldPurgeMark::new));
-        deletions
-    }
 }

@@ -3,8 +3,8 @@
 //! Invariant: `docs/spec/shards.md`, section 17, specifies these formats, and every released
 //! version of them stays readable.
 //!
-//! - Files: [`directory`], [`summary`], and the [`markers`] outside the directory.
-//! - Tables: [`state`] lists the live runs, [`run`] and [`block`] hold the rows, [`series`] and
+//! - Files: [`directory`], [`summary`], [`quarantine`], and the [`markers`] outside the directory.
+//! - [`tables`]: [`state`] lists the live runs, [`run`] and [`block`] hold the rows, [`series`] and
 //!   [`index`] name and find the series, and [`checksum`] covers the entries that have no checksum
 //!   of their own. A dense pass stores the tables of series in [`packed`] pages. Those pages, and
 //!   the strings in blocks, are [`compressed`].
@@ -16,7 +16,9 @@ pub(super) mod directory;
 pub(super) mod index;
 pub(super) mod markers;
 pub(super) mod packed;
+pub(super) mod quarantine;
 pub(super) mod run;
 pub(super) mod series;
 pub(super) mod state;
 pub(super) mod summary;
+pub(super) mod tables;

@@ -9,8 +9,8 @@
 //! Invariants: a healing job gets normal priority if earlier ones have run for less than their
 //! share of the time in which they were runnable. While healing has a [`Claim`] on a shard, the
 //! shard's folds pause for healing's share of the time.
-//! Live writes then slow down to the rate of the folds (`write::throttle`). A node with spare CPU
-//! time notices none of this.
+//! Live writes then slow down to the rate of the folds (`memtable::throttle`). A node with spare
+//! CPU time notices none of this.
 
 use std::{
     collections::BTreeMap,
@@ -25,7 +25,8 @@ use std::{
 use quorate_memory::MutexExt;
 use quorate_protocol::id::ShardId;
 
-use super::{Config, ShardStore, StoreState};
+use super::{ShardStore, StoreState};
+use crate::config::Config;
 
 /// The largest share, in percent. Without time for folds, the node would take no writes at all.
 const MAX_PERCENT: u32 = 90;

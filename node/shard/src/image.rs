@@ -21,12 +21,16 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 pub use self::receive::{ImageHome, Incoming};
 use super::{
-    DigestFilter, ScanError, ShardError, ShardStore, StoreState, VerifyReport,
+    ShardStore, StoreState,
     format::directory::{self, io_error},
     store::slot::ShardStateSlot,
-    verify::image::BlockCheck,
 };
-use crate::lmdb;
+use crate::{
+    check::{image::BlockCheck, report::VerifyReport},
+    error::{ScanError, ShardError},
+    lmdb,
+    read::digest::DigestFilter,
+};
 
 const DATA_FILE: &str = "data.mdb";
 /// The number of bytes that are read at once for the checksum of a file.
@@ -124,12 +128,15 @@ impl StoreState {
         &self,
         slot: &ShardStateSlot,
     ) -> Result<Option<(ImageStamp, Version)>, ShardError> {
-        if let Some(poisoned) = slot.poisoned() {
+        if let Some(poisoned) = slot.health.poisoned() {
             return Err(poisoned);
         }
         // Fresh batches are looked at first, because a concurrent fold moves rows from them into
         // the file.
-        if slot.fresh().first().is_some() || slot.is_lacking() || slot.has_damaged_blocks() {
+        if slot.fresh().first().is_some()
+            || slot.health.is_lacking()
+            || slot.health.has_damaged_blocks()
+        {
             return Ok(None);
         }
         let pinned = self.open.pin(slot.id).map_err(|error| self.stop_if_damaged(slot, error));

@@ -20,19 +20,27 @@
 //! - A shard is *poisoned* if it takes no writes after a failed sync or because its files are
 //!   damaged. After it has lost data, it is *lacking* until repair has fetched everything again.
 //!
+//! A module uses only those that come after it here, and `layers.rs` tests that.
+//!
 //! | module | job |
 //! |---|---|
-//! | `store` | the state of each shard in memory, the open files, and recovery at the start |
-//! | `format` | files and tables |
-//! | `write` | admission of batches, folds and ingests |
-//! | `deletions` | the deletions of a shard, and how far it is purged |
-//! | `compact` | merges, dense passes, purges, and the threads that run them |
-//! | `build` | builds a run, for `write` and `compact` |
-//! | `read` | scans, selections, lists of names, and digests |
-//! | `verify`, `damage` | find corrupt data, and remove it so that repair can fetch it again |
-//! | `healing` | guarantees the repair of a lost copy a share of the node's time |
+//! | `recovery` | opens the store, and recovers each shard |
+//! | `idle` | closes unused shards |
 //! | `image` | sends and receives the file of a finished shard |
-//! | `retention` | deletes dropped shards |
+//! | `delete_copy`, `retention`, `strays` | delete a moved copy, dropped shards, and rows after a shard's end |
+//! | `damage` | removes corrupt data, so that repair can fetch it again |
+//! | `compact` | merges, dense passes, purges, and the threads that run them |
+//! | `verify` | finds corrupt data |
+//! | `read` | scans, selections, lists of names, and digests |
+//! | `write` | folds and ingests |
+//! | `build` | builds a run, for `write` and `compact` |
+//! | `healing` | guarantees the repair of a lost copy a share of the node's time |
+//! | `store` | the state and health of each shard in memory, and the open files |
+//! | `memtable` | the fresh batches, their budget and their index |
+//! | `check` | the checks of a shard's file |
+//! | `deletions` | the deletions of a shard, and how far it is purged |
+//! | `request` | what a read wants, and how long it may work |
+//! | `format` | files and tables |
 //!
 //! Formats: `docs/spec/shards.md`, section 17.
 //!
@@ -54,12 +62,15 @@
 
 use std::{
     collections::BTreeSet,
+    future::poll_fn,
     hash::{BuildHasherDefault, DefaultHasher},
     path::PathBuf,
+    pin::pin,
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use dashmap::DashMap;
@@ -79,14 +90,19 @@ use quorate_segment::{
     disk,
     executor::{self, Executor, Stopped},
 };
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::{
+    sync::{Notify, Semaphore, watch},
+    time::timeout,
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 mod build;
+mod check;
 mod compact;
 mod config;
 mod counters;
 mod damage;
+mod delete_copy;
 mod deletions;
 mod error;
 #[doc(hidden)]
@@ -96,8 +112,14 @@ mod format;
 pub mod fuzzing;
 #[doc(hidden)]
 pub mod healing;
+mod idle;
 mod image;
+#[cfg(test)]
+mod layers;
+mod memtable;
 mod read;
+mod recovery;
+mod request;
 #[doc(hidden)]
 pub mod retention;
 mod store;
@@ -110,43 +132,50 @@ use self::{
     counters::StoreCounters,
     fault::Probe,
     healing::HealingTimeShare,
+    memtable::{MemtableBudget, share},
     read::{memory::ReadMemory, repair_worker::RepairThreads},
     store::{page_cache::PageCacheEstimate, pool::OpenShards, slot::ShardStateSlot},
-    write::{fold, fresh::MemtableBudget, memory::FoldMemory, stall::FoldStalls},
+    write::{fold, memory::FoldMemory, stall::FoldStalls},
 };
 
-pub use self::{
-    config::Config,
-    error::{EnvError, ShardError},
-};
 #[doc(hidden)]
 pub use self::{
+    check::report::{MAX_PROBLEMS, Problem, ProblemKind, VerifyReport},
+    config::MAX_INGEST_BYTES,
     counters::{ShardSize, Stats},
     deletions::{DeletionSource, ShardDeletions, Unpurged},
     error::{AdmitError, ScanError, ShardGone},
     format::directory::FORMAT,
     image::{ImageHome, Incoming},
+    memtable::Admission,
     read::{
         access::Access,
         admission::{Class, Seat},
         digest::{BucketDigest, DigestFilter, Digesting},
         evaluate::Selecting,
-        filter::{ScanFilter, TagFilter, TagTest},
         first_pages::{FirstPage, FirstPages, Wanted},
         list::{Listing, name_cache::ListQuestion, union::UnionListing},
         memory::{Lease, condition_bytes},
         repair_scan::RepairScan,
-        scan::{Scan, ScanItem, SeriesParts, SeriesRows},
+        scan::{Scan, ScanItem, SeriesParts},
         time_range::Progress,
+    },
+    request::{
+        SeriesRows,
+        filter::{ScanFilter, TagFilter, TagTest},
         time_slice::TimeSlice,
     },
     store::limits::further_shard_files,
     verify::{
-        MAX_PROBLEMS, Problem, ProblemKind, Verification, VerifyReport,
+        Verification,
         background::{Checkpoint, Pass, ShardCheck},
         verify_dir,
     },
-    write::{cardinality::LookupError, fresh::Admission, ingest::MAX_INGEST_BYTES},
+    write::cardinality::LookupError,
+};
+pub use self::{
+    config::Config,
+    error::{EnvError, ShardError},
 };
 
 /// The storage engine for all shards of a node. Clones share the same store.
@@ -208,7 +237,7 @@ struct StoreState {
     max_block_cells: AtomicUsize,
     /// Tracks the blocks that were found to have too many cells, so that the node can act on them.
     /// Release 0.1.5 wrote such blocks.
-    oversized: damage::oversized::OversizedFindings,
+    oversized: compact::oversized::OversizedFindings,
     /// The highest sequence number that any shard had folded when the store was opened.
     found_applied: Sequence,
     /// Publishes the sequence number up to which the journal may delete its records.
@@ -239,9 +268,9 @@ impl ShardStore {
     pub fn stopped(&self) -> Option<(usize, ShardError)> {
         let slots = self.inner.slots_snapshot();
         let mut stopped: Vec<&Arc<ShardStateSlot>> =
-            slots.iter().filter(|slot| slot.poisoned().is_some()).collect();
+            slots.iter().filter(|slot| slot.health.poisoned().is_some()).collect();
         stopped.sort_by_key(|slot| slot.id);
-        Some((stopped.len(), stopped.first()?.poisoned()?))
+        Some((stopped.len(), stopped.first()?.health.poisoned()?))
     }
 
     /// The damaged or missing data that the store has found. The node schedules a repair for each
@@ -255,7 +284,7 @@ impl ShardStore {
     pub fn start(&self) {
         let inner = &self.inner;
         scheduler::start(inner);
-        inner.tasks.spawn(store::idle::close_unused(Arc::clone(inner)).boxed());
+        inner.tasks.spawn(idle::close_unused(Arc::clone(inner)).boxed());
     }
 
     /// Stops the background tasks and closes all shards. Fresh batches are not folded, because the
@@ -280,6 +309,37 @@ impl ShardStore {
     /// Fails if the memory for fresh batches is used up, or if the shard does not accept writes.
     pub fn admit(&self, shard: ShardId, bytes: u64) -> Result<Admission, AdmitError> {
         self.admit_up_to(shard, bytes, 100)
+    }
+
+    /// Like [`Self::admit`] for a live write, which waits in a queue while folds fall behind; see
+    /// [`slow_fresh_percent`](Config::slow_fresh_percent).
+    ///
+    /// # Errors
+    /// No memory became free within [`fresh_wait_ms`](Config::fresh_wait_ms), or the shard
+    /// takes no writes.
+    pub async fn admit_live(&self, shard: ShardId, bytes: u64) -> Result<Admission, AdmitError> {
+        let inner = &self.inner;
+        self.check_writable(shard, bytes)?;
+        let slow = share(inner.budget.limit(), inner.config.slow_fresh_percent);
+        let wait = Duration::from_millis(inner.config.fresh_wait_ms);
+        let mut admission = pin!(inner.budget.throttle().admit(&inner.budget, bytes, slow));
+        // A batch that is large compared with the budget may have to wait while no fold is due.
+        let admission = poll_fn(|cx| {
+            let polled = admission.as_mut().poll(cx);
+            if polled.is_pending() && inner.budget.is_short() {
+                inner.work_wanted.notify_one();
+            }
+            polled
+        });
+        match timeout(wait, admission).await {
+            Ok(admitted) => {
+                // The shard may have stopped taking writes during the wait.
+                self.check_writable(shard, bytes)?;
+                Ok(admitted)
+            }
+            // After the timeout, the write may still take free memory out of turn.
+            Err(_) => self.admit(shard, bytes),
+        }
     }
 
     /// Reserves memory for a batch that hinted handoff delivers, and returns the reservation as
@@ -313,10 +373,10 @@ impl ShardStore {
             return Err(AdmitError::Gone(shard));
         }
         if let Some(slot) = self.inner.slot(shard) {
-            if slot.poisoned().is_some() {
+            if slot.health.poisoned().is_some() {
                 return Err(AdmitError::Poisoned(shard));
             }
-            if slot.is_unread() {
+            if slot.health.is_unread() {
                 let retry_after_ms = self.inner.config.busy_retry_ms;
                 return Err(AdmitError::Unread { shard, retry_after_ms });
             }
@@ -464,7 +524,7 @@ impl ShardStore {
                 bytes: stored.bytes,
                 fresh_bytes: slot.fresh().bytes(),
                 damaged: stored.damaged,
-                poisoned: slot.poisoned().is_some(),
+                poisoned: slot.health.poisoned().is_some(),
             }
         };
         slots.iter().filter(|slot| !slot.is_vacant()).map(size).collect()
@@ -478,7 +538,7 @@ impl ShardStore {
             return (Sequence(0), Vec::new());
         };
         // If the shard could not be read, it is unknown which records it has folded.
-        if slot.is_unread() {
+        if slot.health.is_unread() {
             return (self.inner.accepted(), Vec::new());
         }
         let (applied, entries) = {
@@ -496,8 +556,8 @@ impl ShardStore {
         Stats {
             shards: slots.len(),
             open: self.inner.open.len(),
-            poisoned: slots.iter().filter(|slot| slot.poisoned().is_some()).count(),
-            unread: slots.iter().filter(|slot| slot.is_unread()).count(),
+            poisoned: slots.iter().filter(|slot| slot.health.poisoned().is_some()).count(),
+            unread: slots.iter().filter(|slot| slot.health.is_unread()).count(),
             fresh_bytes: self.inner.budget.used(),
             quarantined_batches: self.inner.counters.quarantined_batches(),
             bad_blocks: self.inner.counters.bad_blocks(),

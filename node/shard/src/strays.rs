@@ -17,9 +17,8 @@ use quorate_protocol::{
     select::Condition,
 };
 
-use super::{
-    ShardDeletions, ShardError, ShardStore, StoreState, compact::purge, store::slot::ShardStateSlot,
-};
+use super::{ShardStore, StoreState, compact::purge, store::slot::ShardStateSlot};
+use crate::{deletions::ShardDeletions, error::ShardError};
 
 impl ShardStore {
     /// Whether a shard is known to have stored rows at or after `end`. It does no I/O.
@@ -47,7 +46,7 @@ impl ShardStore {
         let Some(strays) = everything_from(end) else { return Ok(false) };
         let remove = move || {
             let is_removed = purge::rewrite_without(&inner, &slot, &strays)?;
-            slot.set_unmerged();
+            slot.backlog.set_unmerged();
             let _writer = slot.lock_writes()?;
             inner.note_changed(&slot).map(|()| is_removed)
         };
@@ -59,7 +58,7 @@ impl StoreState {
     /// Folds the shard until no stray row is left in memory, and updates its cached latest time.
     fn store_strays(&self, slot: &ShardStateSlot, end: i64) -> Result<(), ShardError> {
         let was_open = self.open.is_open(slot.id);
-        while (slot.is_unread() || has_fresh_strays(slot, end)) && self.fold(slot)? {}
+        while (slot.health.is_unread() || has_fresh_strays(slot, end)) && self.fold(slot)? {}
         let writer = slot.lock_writes()?;
         self.note_changed(slot)?;
         drop(writer);
@@ -73,7 +72,7 @@ impl StoreState {
 /// Whether the latest time of the shard's stored rows is unknown.
 fn is_unknown(slot: &ShardStateSlot) -> bool {
     let stored = slot.stored();
-    slot.is_unread() || (stored.runs > 0 && stored.latest.is_none())
+    slot.health.is_unread() || (stored.runs > 0 && stored.latest.is_none())
 }
 
 fn has_fresh_strays(slot: &ShardStateSlot, end: i64) -> bool {

@@ -10,47 +10,34 @@
 //! of all keys and read no blocks. Folds and compactions may continue: a run that is merged away is
 //! not counted, and the verification begins again if a dense pass rewrites the shard.
 //!
-//! [`runs`] and [`tables`] have the checks, and [`report`] their result. [`precheck`] runs the
-//! cheap checks before a shard is used, [`unchecked_files`] handles shards without a checksum, and
-//! [`background`] verifies all shards regularly. [`image`] checks a file that is sent to another
-//! node or a backup, and [`remaining_copy`] checks a copy of a shard before another copy is
-//! deleted.
+//! The checks themselves are in [`crate::check`]. [`open_shard`] runs them on a file that is in
+//! use, [`unchecked_files`] handles shards without a checksum, and [`background`] verifies all
+//! shards regularly. [`remaining_copy`] checks a copy of a shard before another copy is deleted.
 
 use std::{ops::Range, path::Path, sync::Arc};
 
 use quorate_protocol::{boxed, id::ShardId};
 use tokio::sync::OwnedSemaphorePermit;
 
-use self::{
-    runs::{GarbageCheck, RunsCheck, RunsSnapshot},
-    tables::{IdsCheck, IndexCheck, SeriesCheck},
-};
-use super::{
+use crate::{
     ShardStore,
     build::work::WriteJob,
+    check::{
+        VerifyProgress, precheck,
+        report::{ProblemKind, VerifyReport},
+    },
     error::ShardError,
-    format::{checksum, directory, index::set::IdSet, state},
-    store::handle::{OpenShard, ShardEnv, new_page_checksums},
-};
-use crate::{
     executor::Stopped,
+    format::{directory, tables::new_page_checksums},
     lmdb::{EnvError, read_through},
+    store::handle::OpenShard,
 };
 
 pub(super) mod background;
-pub(super) mod image;
-mod precheck;
+mod open_shard;
 pub(super) mod remaining_copy;
-pub(super) mod report;
-mod runs;
-mod tables;
 mod unchecked_files;
 
-pub(super) use self::precheck::check_closed;
-pub use self::report::{MAX_PROBLEMS, Problem, ProblemKind, VerifyReport};
-
-/// The number of stored bytes that one read transaction checks.
-const PAGE_BYTES: usize = 1 << 20;
 /// The most bytes outside of tables and blocks that one step reads.
 const FILE_BYTES: u64 = 4 << 20;
 
@@ -66,115 +53,6 @@ pub struct Verification {
     /// The `OpenShard::opening` number for which `progress` is valid.
     opening: Option<u64>,
     progress: VerifyProgress,
-}
-
-/// The current phase of a verification, and its findings so far.
-#[derive(Default)]
-struct VerifyProgress {
-    report: VerifyReport,
-    phase: VerifyPhase,
-    /// Whether the blocks leave the page cache after their check.
-    evicts: bool,
-    /// The end of the furthest block that was read, as an offset in the file.
-    furthest_offset: u64,
-}
-
-/// The phases of a verification, in their order.
-enum VerifyPhase {
-    /// Checks the blocks of the live runs.
-    Runs(RunsCheck),
-    /// Counts the blocks of other runs.
-    Garbage(GarbageCheck),
-    /// Checks that each series is in all tables of series.
-    Ids(IdsCheck),
-    /// Checks the table of hashes. It carries the results of `Ids` on to `Index`.
-    Series(SeriesCheck, IdSet, tables::PostingsDigest),
-    /// Checks the tag index.
-    Index(IndexCheck),
-    /// Compares the tables with their checksum.
-    Checksum,
-    Done,
-}
-
-impl Default for VerifyPhase {
-    fn default() -> Self {
-        Self::Runs(RunsCheck::default())
-    }
-}
-
-impl VerifyProgress {
-    /// Checks one more page, and returns whether the verification is over. `is_building` recognises
-    /// runs that are being written.
-    fn step(
-        &mut self,
-        env: &ShardEnv,
-        is_building: &dyn Fn(u32) -> bool,
-    ) -> Result<bool, ShardError> {
-        let Self { report, phase, .. } = self;
-        let mut file = env.file_reader()?;
-
-        let next = env.read_long(|txn, tables| -> Result<_, ShardError> {
-            let wrap = |error| env.wrap(error);
-            Ok(match phase {
-                VerifyPhase::Runs(check) => match state::read(txn, tables).map_err(wrap)? {
-                    Some(state) => {
-                        let snapshot =
-                            RunsSnapshot { env, txn, tables, state: &state, file: &mut file };
-                        let done = check.page(snapshot, report)?;
-                        done.then(|| VerifyPhase::Garbage(GarbageCheck::default()))
-                    }
-                    None => {
-                        report.problem(ProblemKind::State, || "it cannot be read".into());
-                        Some(VerifyPhase::Ids(IdsCheck::default()))
-                    }
-                },
-                VerifyPhase::Garbage(check) => {
-                    let state = state::read(txn, tables).map_err(wrap)?.unwrap_or_default();
-                    let is_kept = |run| state.is_live(run) || is_building(run);
-                    let done = check.page(txn, tables, &is_kept, report).map_err(wrap)?;
-                    done.then(|| VerifyPhase::Ids(IdsCheck::default()))
-                }
-                VerifyPhase::Ids(check) => {
-                    let done = check.page(txn, tables, report).map_err(wrap)?;
-                    done.map(|(ids, postings)| {
-                        VerifyPhase::Series(SeriesCheck::default(), ids, postings)
-                    })
-                }
-                VerifyPhase::Series(check, ids, postings) => {
-                    let done = check.page(txn, tables, report).map_err(wrap)?;
-                    let ids = std::mem::take(ids);
-                    let postings = *postings;
-                    if done {
-                        Some(VerifyPhase::Index(IndexCheck::new(ids, postings)))
-                    } else {
-                        let check = std::mem::take(check);
-                        Some(VerifyPhase::Series(check, ids, postings))
-                    }
-                }
-                VerifyPhase::Index(check) => {
-                    check.page(txn, tables, report).map_err(wrap)?.then_some(VerifyPhase::Checksum)
-                }
-                VerifyPhase::Checksum => {
-                    if checksum::matches(txn, tables).map_err(wrap)? == Some(false) {
-                        report
-                            .problem(ProblemKind::Checksum, || precheck::CHECKSUM_MISMATCH.into());
-                    }
-                    Some(VerifyPhase::Done)
-                }
-                VerifyPhase::Done => None,
-            })
-        })?;
-
-        self.furthest_offset = self.furthest_offset.max(file.furthest_offset());
-        if self.evicts {
-            file.evict();
-        }
-
-        if let Some(next) = next {
-            self.phase = next;
-        }
-        Ok(matches!(self.phase, VerifyPhase::Done))
-    }
 }
 
 impl Verification {

@@ -8,8 +8,10 @@ use super::work::WriteJob;
 use crate::{
     error::ShardError,
     fault::Step,
-    format::checksum::{TableChecksum, TableId},
-    store::handle::ShardTables,
+    format::{
+        checksum::{TableChecksum, TableId},
+        tables::ShardTables,
+    },
 };
 
 /// Stores new entries in a table. An entry that does not sort last is inserted instead of appended,

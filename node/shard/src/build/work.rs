@@ -6,29 +6,25 @@
 //! no reader sees a draft.
 
 use std::{
-    fmt::Display,
     sync::{LazyLock, atomic::Ordering},
     thread,
     time::Duration,
 };
 
 use heed::RwTxn;
+use quorate_protocol::id::ShardId;
 use tokio::time::Instant;
 
 use crate::{
     StoreState,
-    compact::merge::{self, merges_are_behind},
     disk_watch::Call,
     error::ShardError,
     executor::Executor,
     fault::{Fault, Step},
-    format::{block::EncodingDensity, state::SortedRun},
+    format::{block::EncodingDensity, state::SortedRun, tables::ShardTables},
     lmdb::EnvError,
-    store::{
-        handle::{OpenShard, ShardTables},
-        slot::ShardStateSlot,
-    },
-    write::fresh::share,
+    memtable::share,
+    store::{backlog::merges_are_behind, handle::OpenShard, slot::ShardStateSlot},
 };
 
 /// A pause sleeps in steps of this length, so that closing the store waits no longer than that.
@@ -39,39 +35,22 @@ static THREADS: LazyLock<usize> = LazyLock::new(|| {
     thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, 8)
 });
 
-impl StoreState {
-    /// Stops all writes to a shard until a restart has recovered it.
-    pub(crate) fn poison(&self, slot: &ShardStateSlot, cause: &dyn Display) -> ShardError {
-        self.open.mark_poisoned(slot.id);
-        let advice = "check the disk, then restart the node";
-        slot.set_poison(&format!("a sync failed ({cause}); {advice}"))
-    }
-
-    /// Records that a run was added, so the shard is not idle and may need a merge.
-    pub(crate) fn record_new_run(&self, slot: &ShardStateSlot) -> Result<(), ShardError> {
-        slot.set_folded();
-        self.note_changed(slot)
-    }
-
-    /// Like [`Self::note_stored`], for a caller that has not pinned the shard. It also closes
-    /// writable shards if they take too much memory.
-    pub(crate) fn note_changed(&self, slot: &ShardStateSlot) -> Result<(), ShardError> {
-        let shard = self.open.pin(slot.id)?;
-        shard.map_or(Ok(()), |shard| self.note_stored(slot, &shard))?;
-        self.open.close_surplus();
-        Ok(())
-    }
-
-    /// Updates the shard's size and its number of mergeable runs in memory.
-    pub(crate) fn note_stored(
-        &self,
-        slot: &ShardStateSlot,
-        shard: &OpenShard,
-    ) -> Result<(), ShardError> {
-        slot.set_stored(shard.stored()?);
-        merge::note_backlog(&self.config, slot, &shard.state()?.runs);
-        Ok(())
-    }
+/// How a job shares the thread with the merges that must not wait. A long compaction runs them
+/// between its transactions ([`StoreState::merge_small_runs_first`]).
+#[derive(Clone, Copy)]
+pub(crate) enum JobMode<'a> {
+    /// The job runs no other merges.
+    Plain,
+    /// Other threads wait for the job, so it also never yields the CPU.
+    Urgent,
+    /// A long compaction, which runs merges of small runs. In its own shard they leave out the
+    /// `busy` runs, which it is rewriting.
+    Long { busy: &'a [SortedRun] },
+    /// Like `Long`, for a merge that is itself small. It runs only merges of tiny runs.
+    SmallMerge { busy: &'a [SortedRun] },
+    /// A dense pass, which runs merges of small runs only for other shards. New runs in its own
+    /// shard make the pass fail anyway.
+    DensePass,
 }
 
 /// One fold, ingest or compaction of a shard.
@@ -81,19 +60,10 @@ pub(crate) struct WriteJob<'a> {
     pub(crate) slot: &'a ShardStateSlot,
     /// The open shard, or the draft of a dense pass or a purge.
     pub(crate) shard: &'a OpenShard,
-    /// Whether `shard` is a draft.
-    pub(crate) draft: bool,
     /// The pause after each transaction, in percent of the time that the transaction took. It
     /// leaves the disk to the journal, whose syncs acknowledge writes.
     pub(crate) pause: u32,
-    /// For a long compaction, the runs that it rewrites. Between its transactions, it runs urgent
-    /// merges of other, small runs ([`StoreState::merge_small_runs_first`]).
-    pub(crate) long: Option<&'a [SortedRun]>,
-    /// Whether the long compaction is itself a merge of small runs, so that only merges of tiny
-    /// runs may interrupt it.
-    pub(crate) is_small_merge: bool,
-    /// Whether other threads wait for this work.
-    pub(crate) urgent: bool,
+    pub(crate) mode: JobMode<'a>,
 }
 
 impl<'a> WriteJob<'a> {
@@ -102,22 +72,18 @@ impl<'a> WriteJob<'a> {
         slot: &'a ShardStateSlot,
         shard: &'a OpenShard,
     ) -> Self {
-        Self {
-            store,
-            slot,
-            shard,
-            draft: false,
-            pause: 0,
-            long: None,
-            is_small_merge: false,
-            urgent: false,
-        }
+        Self { store, slot, shard, pause: 0, mode: JobMode::Plain }
     }
 
     /// The same work while other threads wait for it: it does not pause, yield, or run other
     /// merges.
     pub(crate) const fn urgently(self) -> Self {
-        Self { pause: 0, long: None, urgent: true, ..self }
+        Self { pause: 0, mode: JobMode::Urgent, ..self }
+    }
+
+    /// The same work as a long compaction that is rewriting the runs `busy`.
+    pub(crate) const fn long(self, busy: &'a [SortedRun]) -> Self {
+        Self { mode: JobMode::Long { busy }, ..self }
     }
 
     /// The number of threads that a compaction may spread over, at least 1.
@@ -173,9 +139,9 @@ impl<'a> WriteJob<'a> {
     }
 
     fn may_yield(&self) -> bool {
-        let waited_for =
-            self.urgent || self.slot.is_waited_for() || self.store.cancel.is_cancelled();
-        !waited_for && !self.draft && !self.is_behind() && !self.has_merge_backlog()
+        let is_urgent = matches!(self.mode, JobMode::Urgent);
+        let waited_for = is_urgent || self.slot.is_waited_for() || self.store.cancel.is_cancelled();
+        !waited_for && !self.shard.is_draft() && !self.is_behind() && !self.has_merge_backlog()
     }
 
     /// Whether writes would soon have to wait for folds, or folds for merges.
@@ -215,7 +181,7 @@ impl<'a> WriteJob<'a> {
     /// Converts the error of a write, and poisons the shard if its sync failed.
     fn convert_write_error(&self, error: EnvError) -> ShardError {
         match error {
-            EnvError::Sync { .. } if !self.draft => self.store.poison(self.slot, &error),
+            EnvError::Sync { .. } if !self.shard.is_draft() => self.store.poison(self.slot, &error),
             other => other.into(),
         }
     }
@@ -240,7 +206,7 @@ impl<'a> WriteJob<'a> {
     ) -> Result<T, ShardError> {
         match self.store.probe.at(step) {
             Ok(()) => {}
-            Err(Fault::SyncFailed) if !self.draft => {
+            Err(Fault::SyncFailed) if !self.shard.is_draft() => {
                 return Err(self.store.poison(self.slot, &"a test made the sync fail"));
             }
             Err(stop) => return Err(stop.into()),
@@ -255,9 +221,7 @@ impl<'a> WriteJob<'a> {
     fn end(&self, began: Instant) {
         self.slot.note_progress();
         self.pause_after_transaction(began);
-        if let Some(busy) = self.long {
-            self.store.merge_small_runs_first(self, busy);
-        }
+        self.store.merge_small_runs_first(self);
     }
 
     /// Deletes the blocks of dead runs, which are neither live nor being written. `among` limits
@@ -272,6 +236,19 @@ impl<'a> WriteJob<'a> {
             self.end(began);
         }
         Ok(())
+    }
+}
+
+/// Logs the error of a job. Returns whether the job did any work.
+pub(crate) fn log_failure(shard: ShardId, done: Result<bool, ShardError>) -> bool {
+    match done {
+        Ok(done) => done,
+        Err(ShardError::Gone(_) | ShardError::Closed) => false,
+        Err(error) => {
+            tracing::warn!(%shard, %error, "a compaction of the shard failed; will retry");
+            metrics::counter!("quorate_shard_failed_folds_total").increment(1);
+            false
+        }
     }
 }
 
@@ -298,12 +275,14 @@ mod tests {
         let job = WriteJob::new(&store.inner, &slot, &shard);
 
         assert!(job.may_yield());
-        assert!(!WriteJob { draft: true, ..job }.may_yield());
+        let elsewhere = scratch();
+        let draft = OpenShard::open_draft(elsewhere.path().to_owned(), config, 1).unwrap();
+        assert!(!WriteJob { shard: &draft, ..job }.may_yield());
         assert!(!job.urgently().may_yield(), "others wait for it");
 
-        slot.set_mergeable(2);
+        slot.backlog.set_mergeable(2);
         assert!(!job.may_yield(), "merges are behind");
-        slot.set_mergeable(1);
+        slot.backlog.set_mergeable(1);
         assert!(job.may_yield());
 
         store.inner.has_merge_backlog.store(true, Ordering::Relaxed);

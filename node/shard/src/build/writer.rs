@@ -37,8 +37,9 @@ use crate::{
         run::{self, BlockKey, KEY_LEN},
         series::SeriesId,
         state::SortedRun,
+        tables::ShardTables,
     },
-    store::handle::{OpenShard, RunGuard, ShardTables},
+    store::handle::{OpenShard, RunGuard},
 };
 
 /// The number of cells (field values) to encode that justifies starting another thread. As 8-byte

@@ -23,6 +23,7 @@ use super::{
     cursor::{CompactionCursor, CursorError},
     draft,
     interleave::interleave,
+    oversized,
     refusals::{self, CompactionKind},
 };
 use crate::{
@@ -31,14 +32,14 @@ use crate::{
         assemble::{RowGroupAssembler, RowGroupLimits},
         source::RowSourceTable,
         threads,
-        work::WriteJob,
+        work::{JobMode, WriteJob},
         writer::{self, SortedRunWriter},
     },
-    damage::oversized,
     error::ShardError,
     fault::Step,
     format::{
         block::EncodingDensity,
+        directory,
         series::{InOrder, SeriesId, take_ids},
         state::{self, StateRecord},
     },
@@ -62,7 +63,7 @@ impl ShardStore {
     /// [`Config::dense_idle_ms`](crate::Config::dense_idle_ms).
     pub fn set_over(&self, shard: ShardId) {
         if let Some(slot) = self.inner.slot(shard) {
-            slot.set_over();
+            slot.backlog.set_over();
         }
     }
 
@@ -186,14 +187,14 @@ fn densify(
     let write_draft = || write(store, slot, &shard, &state, pass);
     match threads::at_lower_priority("dense", pass.nice, write_draft) {
         Ok(true) => draft::sync(job)?,
-        Ok(false) => return draft::remove(&shard.path).map(|()| false),
+        Ok(false) => return directory::remove_draft(&shard.path).map(|()| false),
         Err(error) => return draft::abandon(job, error).map(|()| false),
     }
 
     let writer = slot.lock_writes()?;
     if shard.state()? != state {
         // A fold has happened meanwhile. The pass is repeated when the shard is idle again.
-        return draft::remove(&shard.path).map(|()| false);
+        return directory::remove_draft(&shard.path).map(|()| false);
     }
 
     // The draft has the same values as the old file, so it keeps the purge mark, which names the
@@ -202,7 +203,7 @@ fn densify(
     if replaced {
         metrics::counter!("quorate_shard_dense_passes_total").increment(1);
     } else {
-        slot.restart_idle_count();
+        slot.backlog.restart_idle_count();
     }
 
     Ok(replaced)
@@ -218,8 +219,8 @@ fn write(
 ) -> Result<bool, CursorError> {
     let draft = draft::create(shard, store.new_format())?;
     // Folds wait for the merges of other shards, so a thread of low priority must not take them on.
-    let long = (pass.nice == 0).then_some(&[][..]);
-    let job = WriteJob { draft: true, long, ..WriteJob::new(store, slot, &draft) };
+    let mode = if pass.nice == 0 { JobMode::DensePass } else { JobMode::Plain };
+    let job = WriteJob { mode, ..WriteJob::new(store, slot, &draft) };
     let folded = slot.fresh().applied();
 
     let mut cursors = Vec::with_capacity(state.runs.len());

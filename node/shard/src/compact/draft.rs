@@ -24,13 +24,11 @@ use crate::{
     disk::{self, SystemDisk},
     error::ShardError,
     fault::Step,
-    format::directory,
+    format::directory::{self, DRAFT_DIRECTORY},
     lmdb,
     store::{handle::OpenShard, pool::PinnedShard, slot::ShardStateSlot},
 };
 
-/// The subdirectory of the shard that holds the draft.
-const DRAFT_DIRECTORY: &str = "dense.new";
 /// The name of the old file in that subdirectory, after the draft has replaced it.
 const REPLACED_FILE: &str = "old.mdb";
 const DATA_FILE: &str = "data.mdb";
@@ -38,17 +36,11 @@ const DATA_FILE: &str = "data.mdb";
 /// because each costs a sync, and only the small merges that run in between wait for them.
 pub(crate) const DRAFT_TXN_FACTOR: usize = 4;
 
-/// Removes the draft in a shard's directory, if there is one.
-pub(crate) fn remove(shard: &Path) -> Result<(), ShardError> {
-    let draft = shard.join(DRAFT_DIRECTORY);
-    if draft.exists() { directory::delete(&draft) } else { Ok(()) }
-}
-
 /// Creates an empty draft of a shard. Its runs get `format`, or the shard's format if that is
 /// newer.
 pub(super) fn create(shard: &OpenShard, format: u32) -> Result<OpenShard, ShardError> {
     let format = shard.raise_format(format)?;
-    remove(&shard.path)?;
+    directory::remove_draft(&shard.path)?;
     let path = shard.path.join(DRAFT_DIRECTORY);
     fs::create_dir(&path).map_err(directory::io_error("create", &path))?;
     let txn_bytes = shard.config.txn_bytes.saturating_mul(DRAFT_TXN_FACTOR);
@@ -59,7 +51,7 @@ pub(super) fn create(shard: &OpenShard, format: u32) -> Result<OpenShard, ShardE
 /// there is any, so that it works on a full disk.
 pub(super) fn create_from_reserve(source: WriteJob<'_>) -> Result<OpenShard, ShardError> {
     let WriteJob { store, shard, .. } = source;
-    remove(&shard.path)?;
+    directory::remove_draft(&shard.path)?;
     let path = shard.path.join(DRAFT_DIRECTORY);
     if store.reserve.get().is_none_or(|reserve| reserve.take(&path).is_err()) {
         return create(shard, 1);
@@ -82,14 +74,14 @@ pub(super) fn close_and_trim(draft: OpenShard) -> Result<(), ShardError> {
 pub(super) fn abandon(job: WriteJob<'_>, error: CursorError) -> Result<(), ShardError> {
     match error {
         CursorError::DamagedBlock(block) => {
-            remove(&job.shard.path)?;
+            directory::remove_draft(&job.shard.path)?;
             mark_run_damaged(job, &block)
         }
         CursorError::Shard(error) => {
             // A test that simulates a crash leaves the draft behind. If the removal fails, the
             // draft is removed when the shard is next opened.
             if !matches!(error, ShardError::Interrupted) {
-                let _ = remove(&job.shard.path);
+                let _ = directory::remove_draft(&job.shard.path);
             }
             Err(error)
         }
@@ -136,7 +128,7 @@ pub(super) fn install(
 
     drop(writer);
     if !replaced {
-        return remove(&path).map(|()| false);
+        return directory::remove_draft(&path).map(|()| false);
     }
 
     directory::delete_gradually(&draft, &store.config, |pause| {

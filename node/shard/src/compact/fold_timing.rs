@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_protocol::id::{DatabaseId, Sequence, ShardId};
 
-use crate::{Config, store::slot::ShardStateSlot, write::fresh::Memtable};
+use crate::{config::Config, memtable::Memtable, store::slot::ShardStateSlot};
 
 /// For how many ticks of the compaction scheduler a fold is delayed. `SHORT_TICKS` applies if the
 /// node is busy, or if the shard's time range is over, because its dense pass needs the fold.
@@ -88,7 +88,7 @@ impl FoldDelay {
         let last = slot.fresh().last();
         let has_paused = std::mem::replace(&mut self.last, last) == last;
         let is_busy = folded - self.folded_before >= config.fold_bytes.saturating_mul(BUSY_FOLDS);
-        let is_short = slot.is_over() || is_busy;
+        let is_short = slot.backlog.is_over() || is_busy;
         self.has_ended |= self.ticks_waited >= LONG_TICKS
             || (is_short && (has_paused || self.ticks_waited >= SHORT_TICKS));
     }

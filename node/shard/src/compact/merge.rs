@@ -11,24 +11,20 @@
 //! `max_runs`, and writes would stall until the long compaction ends. A merge of small runs does
 //! the same for tiny runs: with little memory or a slow disk, it too outlasts many folds.
 
-use std::sync::atomic::Ordering;
-
 use quorate_protocol::id::ShardId;
 
 use super::{
     cursor::CursorError,
-    prune, ranges,
+    oversized, prune, ranges,
     refusals::{self, CompactionKind},
-    scheduler::log_failure,
 };
 use crate::{
     StoreState,
     build::{
-        work::WriteJob,
+        work::{JobMode, WriteJob, log_failure},
         writer::{self, FinishedRun, SortedRunWriter},
     },
     config::Config,
-    damage::oversized,
     error::ShardError,
     executor::Executor,
     fault::Step,
@@ -37,7 +33,10 @@ use crate::{
         state::{self, SortedRun},
     },
     read::access::report_damage,
-    store::slot::{MergeGuard, ShardStateSlot},
+    store::{
+        backlog::{may_merge, merges_are_behind},
+        slot::{MergeGuard, ShardStateSlot},
+    },
 };
 
 /// The upper size of the smallest tier, in bytes. Each further tier is four times as large.
@@ -77,18 +76,22 @@ impl StoreState {
         Ok(merged)
     }
 
-    /// Merges small runs of all shards whose folds would soon have to wait. A long compaction calls
-    /// this between its transactions, and `busy` are the runs that it is rewriting. A failed merge
-    /// is tried again after the next fold of its shard.
-    pub(crate) fn merge_small_runs_first(&self, long: &WriteJob<'_>, busy: &[SortedRun]) {
+    /// Merges small runs of all shards whose folds would soon have to wait, if `job` is a long
+    /// compaction. Each job calls this between its transactions. A failed merge is tried again
+    /// after the next fold of its shard.
+    pub(crate) fn merge_small_runs_first(&self, job: &WriteJob<'_>) {
         let (_, small) = limits(&self.config);
-        let limit = if long.is_small_merge { small / SMALL_RUN_DIVISOR } else { small };
+        let (busy, limit) = match job.mode {
+            JobMode::Plain | JobMode::Urgent => return,
+            JobMode::Long { busy } => (busy, small),
+            JobMode::SmallMerge { busy } => (busy, small / SMALL_RUN_DIVISOR),
+            JobMode::DensePass => (&[][..], small),
+        };
+        let skips_own = matches!(job.mode, JobMode::DensePass);
 
         for slot in self.slots_snapshot().iter() {
-            let is_own = slot.id == long.slot.id;
-            // A dense pass lists no runs as busy. Its own shard is skipped, because new runs there
-            // make the pass fail anyway.
-            if !merges_are_behind(&self.config, slot) || (is_own && long.draft && busy.is_empty()) {
+            let is_own = slot.id == job.slot.id;
+            if !merges_are_behind(&self.config, slot) || (is_own && skips_own) {
                 continue;
             }
             // The long compaction already holds the guard of its own shard.
@@ -106,7 +109,7 @@ impl StoreState {
             } else if failed {
                 // Hide the backlog until the next fold counts it again. Otherwise the merge would
                 // be retried after every transaction.
-                slot.set_mergeable(0);
+                slot.backlog.set_mergeable(0);
             }
         }
     }
@@ -133,23 +136,6 @@ pub(crate) fn pause(config: &Config, executor: Executor) -> u32 {
     if executor == Executor::Inline { 0 } else { config.merge_pause_percent }
 }
 
-/// Records how many runs wait to be merged, and whether *pruning*, the rewrite of a run without its
-/// overwritten rows, is overdue.
-pub(crate) fn note_backlog(config: &Config, slot: &ShardStateSlot, runs: &[SortedRun]) {
-    slot.set_mergeable(runs.iter().filter(|run| may_merge(run, config.merge_limit_bytes)).count());
-    let is_overdue = prune::is_overdue(config, slot, runs);
-    slot.is_overdue.store(is_overdue, Ordering::Relaxed);
-    if is_overdue {
-        slot.set_unmerged();
-    }
-}
-
-/// Whether the shard has so many unmerged runs that its folds will soon have to wait, or its
-/// pruning is overdue.
-pub(crate) fn merges_are_behind(config: &Config, slot: &ShardStateSlot) -> bool {
-    slot.mergeable() > config.max_runs / 2 || slot.is_overdue.load(Ordering::Relaxed)
-}
-
 /// Which runs may be merged.
 #[derive(Clone, Copy)]
 enum MergeScope<'a> {
@@ -170,7 +156,7 @@ fn merge(job: WriteJob<'_>, scope: MergeScope<'_>) -> Result<bool, ShardError> {
     let (runs, busy, limit) = match scope {
         MergeScope::All => {
             // Delete the garbage of failed work.
-            WriteJob { long: Some(&[]), ..job }.clean(None)?;
+            job.long(&[]).clean(None)?;
             let runs = job.shard.state()?.runs;
             if let Some(run) = prune::pick(job, &runs)? {
                 // After a failure, merges get their turn until the shard has grown again.
@@ -193,8 +179,14 @@ fn merge(job: WriteJob<'_>, scope: MergeScope<'_>) -> Result<bool, ShardError> {
 
     let largest = picked.iter().map(|run| run.bytes).max().unwrap_or(0);
     let all_busy = [busy, &picked].concat();
-    let long = (largest > small / SMALL_RUN_DIVISOR).then_some(&all_busy[..]);
-    let job = WriteJob { long, is_small_merge: largest <= small, ..job };
+    let mode = if largest > small {
+        JobMode::Long { busy: &all_busy }
+    } else if largest > small / SMALL_RUN_DIVISOR {
+        JobMode::SmallMerge { busy: &all_busy }
+    } else {
+        JobMode::Plain
+    };
+    let job = WriteJob { mode, ..job };
     if replace(job, &picked, write(job, &picked))? {
         metrics::counter!("quorate_shard_merges_total").increment(1);
         // A small merge deletes only its own old runs. The long compaction deletes the rest, which
@@ -209,7 +201,7 @@ fn merge(job: WriteJob<'_>, scope: MergeScope<'_>) -> Result<bool, ShardError> {
 fn prune_run(job: WriteJob<'_>, run: SortedRun) -> Result<(), ShardError> {
     if rewrite(job, run, prune::write)? {
         metrics::counter!("quorate_shard_pruned_runs_total").increment(1);
-        WriteJob { pause: 0, long: Some(&[run]), ..job }.clean(None)?;
+        WriteJob { pause: 0, ..job }.long(&[run]).clean(None)?;
     }
     Ok(())
 }
@@ -221,7 +213,7 @@ pub(crate) fn split_blocks_again(job: WriteJob<'_>, run: SortedRun) -> Result<bo
         let writer = SortedRunWriter::for_rest(job, job.shard, run)?;
         Ok(ranges::merge(job, &[*run], writer)?.finish()?)
     })?;
-    WriteJob { long: Some(&[]), ..job }.clean(None).map(|()| is_done)
+    job.long(&[]).clean(None).map(|()| is_done)
 }
 
 /// Replaces one run of any size, as [`replace`] does. It does not pause, because the file grows
@@ -232,7 +224,7 @@ fn rewrite(
     write: for<'a> fn(WriteJob<'a>, &SortedRun) -> Result<FinishedRun<'a>, CursorError>,
 ) -> Result<bool, ShardError> {
     let old = [run];
-    let job = WriteJob { pause: 0, long: Some(&old), ..job };
+    let job = WriteJob { pause: 0, ..job }.long(&old);
     replace(job, &old, write(job, &run))
 }
 
@@ -280,11 +272,6 @@ fn write<'a>(job: WriteJob<'a>, picked: &[SortedRun]) -> Result<FinishedRun<'a>,
 /// The size of the largest run that is ever merged, and of the largest small run, in bytes.
 const fn limits(config: &Config) -> (u64, u64) {
     (config.merge_limit_bytes, config.merge_limit_bytes / SMALL_RUN_DIVISOR)
-}
-
-/// Whether a run can ever be merged.
-const fn may_merge(run: &SortedRun, limit: u64) -> bool {
-    !run.damaged && run.bytes <= limit
 }
 
 /// Picks the runs to merge, from the smallest tier that has at least `min_runs` runs.

@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     cursor::CursorError,
-    replaced::{ExaminedGroup, OverlappingRuns, overlaps},
+    replaced::{ExaminedGroup, OverlappingRuns},
 };
 use crate::{
     StoreState,
@@ -31,7 +31,6 @@ use crate::{
         work::WriteJob,
         writer::{FinishedRun, SortedRunWriter},
     },
-    config::Config,
     error::ShardError,
     format::{
         block::{RowGroup, SeriesSpan},
@@ -40,7 +39,11 @@ use crate::{
         state::SortedRun,
     },
     lmdb::{AccessPattern, Prefetcher, prefetch_after},
-    store::{handle::OpenShard, slot::ShardStateSlot},
+    store::{
+        backlog::{REPLACED_DIVISOR, has_outgrown, prune_candidates, total_bytes},
+        handle::OpenShard,
+        slot::ShardStateSlot,
+    },
 };
 
 /// The number of values in the sample of a run.
@@ -49,23 +52,13 @@ const SAMPLE_VALUES: u64 = 32;
 const SCREENING_VALUES: u64 = 64;
 /// The number of values with which a fold screens a run.
 const FOLD_SCREENING_VALUES: u64 = 4;
-/// A run is pruned when one in this many of its values is replaced.
-const REPLACED_DIVISOR: u64 = 4;
 /// A shard is sampled again when it has grown by its size divided by this. New runs can replace at
 /// most their own size.
 const RESAMPLE_GROWTH_DIVISOR: u64 = 8;
-/// Pruning is overdue, and folds slow down, when a shard has grown since it was last sampled by
-/// more than its size divided by this.
-const OVERDUE_GROWTH_DIVISOR: u64 = 5;
-/// A smaller shard counts as having this size, because its replaced values take little space.
-const MIN_SHARD_BYTES: u64 = 8 << 20;
 /// While pruning is overdue, each fold is followed by a pause of this many times its duration. The
 /// next constant limits the pause, so that no write times out.
 const FOLD_PAUSE_FACTOR: u32 = 10;
 const MAX_FOLD_PAUSE: Duration = Duration::from_secs(2);
-/// Runs up to the size of the shard, or to [`Config::merge_limit_bytes`] if that is less, divided
-/// by this are left to merges. Even the default `max_runs` of them are only a quarter of the shard.
-const TINY_RUN_DIVISOR: u64 = 256;
 
 /// Picks the oldest run that is worth pruning, if any is.
 pub(super) fn pick(job: WriteJob<'_>, runs: &[SortedRun]) -> Result<Option<SortedRun>, ShardError> {
@@ -73,22 +66,22 @@ pub(super) fn pick(job: WriteJob<'_>, runs: &[SortedRun]) -> Result<Option<Sorte
 
     // Sample only if the shard has grown enough since the last sample that found nothing. If the
     // shard has shrunk meanwhile, its growth counts from the smaller size.
-    let examined = job.slot.examined_bytes.fetch_min(bytes, Ordering::Relaxed);
+    let examined = job.slot.backlog.examined_bytes.fetch_min(bytes, Ordering::Relaxed);
     if bytes <= examined + examined / RESAMPLE_GROWTH_DIVISOR {
         return Ok(None);
     }
 
-    for run in candidates(&job.store.config, runs) {
+    for run in prune_candidates(&job.store.config, runs) {
         let screening_values = run.bytes.saturating_mul(SCREENING_VALUES).div_ceil(bytes);
         if screened_sample(job, run, screening_values, bytes)? * REPLACED_DIVISOR >= SAMPLE_VALUES {
-            job.slot.is_overwritten.store(true, Ordering::Relaxed);
+            job.slot.backlog.is_overwritten.store(true, Ordering::Relaxed);
             return Ok(Some(*run));
         }
     }
 
     // Folds need not stay paused during the merge that may follow.
     postpone(job.slot, runs);
-    if job.slot.is_overdue.swap(false, Ordering::Relaxed) {
+    if job.slot.backlog.is_overdue.swap(false, Ordering::Relaxed) {
         job.store.work_wanted.notify_one();
     }
     Ok(None)
@@ -96,30 +89,7 @@ pub(super) fn pick(job: WriteJob<'_>, runs: &[SortedRun]) -> Result<Option<Sorte
 
 /// Postpones the next sample of the shard until it has grown.
 pub(super) fn postpone(slot: &ShardStateSlot, runs: &[SortedRun]) {
-    slot.examined_bytes.store(total_bytes(runs), Ordering::Relaxed);
-}
-
-fn total_bytes(runs: &[SortedRun]) -> u64 {
-    runs.iter().map(|run| run.bytes).sum()
-}
-
-/// Whether pruning has fallen behind: the shard's rows are known to be overwritten, and it has
-/// grown much since [`pick`] last found nothing to prune.
-pub(crate) fn is_overdue(config: &Config, slot: &ShardStateSlot, runs: &[SortedRun]) -> bool {
-    slot.is_overwritten.load(Ordering::Relaxed)
-        && has_outgrown(config, slot, runs)
-        && candidates(config, runs).next().is_some()
-}
-
-/// Whether the shard has grown by more than `OVERDUE_GROWTH_DIVISOR` allows without a new sample.
-fn has_outgrown(config: &Config, slot: &ShardStateSlot, runs: &[SortedRun]) -> bool {
-    let examined = slot.examined_bytes.load(Ordering::Relaxed);
-    total_bytes(runs) > examined + counted_bytes(config, examined) / OVERDUE_GROWTH_DIVISOR
-}
-
-/// The size that a shard of `bytes` counts as.
-fn counted_bytes(config: &Config, bytes: u64) -> u64 {
-    bytes.max(MIN_SHARD_BYTES.min(config.merge_limit_bytes))
+    slot.backlog.examined_bytes.store(total_bytes(runs), Ordering::Relaxed);
 }
 
 /// Checks whether a shard's rows are being overwritten, if [`pick`] has not run although the shard
@@ -129,7 +99,7 @@ pub(crate) fn look_for_overwrites(
     store: &StoreState,
     slot: &ShardStateSlot,
 ) -> Result<(), ShardError> {
-    if slot.is_overwritten.load(Ordering::Relaxed) {
+    if slot.backlog.is_overwritten.load(Ordering::Relaxed) {
         return Ok(());
     }
     let Some(shard) = store.open.pin(slot.id)? else { return Ok(()) };
@@ -138,10 +108,11 @@ pub(crate) fn look_for_overwrites(
         return Ok(());
     }
     let draw = |run: &&SortedRun| xxh3_64_with_seed(&run.id.to_le_bytes(), total_bytes(&runs));
-    if let Some(run) = candidates(&store.config, &runs).min_by_key(draw) {
+    if let Some(run) = prune_candidates(&store.config, &runs).min_by_key(draw) {
         let job = WriteJob::new(store, slot, &shard).urgently();
         let replaced = screened_sample(job, run, FOLD_SCREENING_VALUES, total_bytes(&runs))?;
-        slot.is_overwritten
+        slot.backlog
+            .is_overwritten
             .fetch_or(replaced * REPLACED_DIVISOR >= SAMPLE_VALUES, Ordering::Relaxed);
     }
     Ok(())
@@ -151,32 +122,12 @@ pub(crate) fn look_for_overwrites(
 /// time to compaction could fill the disk with replaced rows. Folds must not stop, because pruning
 /// may wait minutes for another compaction.
 pub(crate) fn rest_after_fold(slot: &ShardStateSlot, took: Duration) -> Duration {
-    let is_overdue = slot.is_overdue.load(Ordering::Relaxed);
+    let is_overdue = slot.backlog.is_overdue.load(Ordering::Relaxed);
     if is_overdue {
         took.saturating_mul(FOLD_PAUSE_FACTOR).min(MAX_FOLD_PAUSE)
     } else {
         Duration::ZERO
     }
-}
-
-/// The runs that are worth a sample.
-fn candidates<'a>(config: &Config, runs: &'a [SortedRun]) -> impl Iterator<Item = &'a SortedRun> {
-    let bytes = counted_bytes(config, total_bytes(runs));
-    let tiny = bytes.min(config.merge_limit_bytes) / TINY_RUN_DIVISOR;
-    runs.iter().filter(move |run| !run.damaged && run.bytes > tiny && is_covered(run, runs))
-}
-
-/// Whether other runs have enough rows within the times of a run to justify a sample, assuming that
-/// their rows are spread evenly. The runs of an appending load only touch at their ends, so they
-/// are never sampled.
-fn is_covered(run: &SortedRun, runs: &[SortedRun]) -> bool {
-    let length = |first: i64, last: i64| u128::from(last.abs_diff(first)) + 1;
-    let within = |other: &SortedRun| {
-        let shared = length(other.min_time.max(run.min_time), other.max_time.min(run.max_time));
-        u128::from(other.rows) * shared / length(other.min_time, other.max_time)
-    };
-    let rows: u128 = runs.iter().filter(|other| overlaps(run, other)).map(within).sum();
-    rows > u128::from(run.rows / (2 * REPLACED_DIVISOR))
 }
 
 /// Counts the replaced values among [`SAMPLE_VALUES`] of a run. Returns 0 at once if a smaller
@@ -311,7 +262,7 @@ pub(super) fn write<'a>(
         // The writer does this after each transaction, but replaced rows cause none.
         job.check_cancelled()?;
         job.yield_cpu();
-        job.store.merge_small_runs_first(&job, std::slice::from_ref(old));
+        job.store.merge_small_runs_first(&job);
     }
 
     if blocks != old.blocks {

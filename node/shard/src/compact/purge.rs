@@ -25,11 +25,10 @@ use std::{sync::MutexGuard, time::Duration};
 use quorate_protocol::{deletion::Deletion, point::key::escape_measurement};
 
 use self::{find_deleted::DeletionFilter, runs::RunCopier};
-use super::{cursor::CursorError, draft};
+use super::{cursor::CursorError, draft, oversized};
 use crate::{
     StoreState,
     build::work::WriteJob,
-    damage::oversized,
     deletions::{HeldPurgeMark, ShardDeletions, Unpurged},
     error::ShardError,
     format::series::{self, SeriesId},
@@ -58,9 +57,9 @@ impl StoreState {
     pub(crate) fn needs_purge(&self, slot: &ShardStateSlot) -> bool {
         let Ok(Some(deletions)) = self.deletions(slot.id) else { return false };
         self.open.marks.has_pending(slot.id, &deletions)
-            && slot.poisoned().is_none()
-            && !slot.is_unread()
-            && !slot.has_damaged_blocks()
+            && slot.health.poisoned().is_none()
+            && !slot.health.is_unread()
+            && !slot.health.has_damaged_blocks()
     }
 
     /// Purges a shard of all deletions that the node knows, unless another compaction of the shard
@@ -78,7 +77,7 @@ impl StoreState {
             metrics::counter!("quorate_shard_purges_total").increment(1);
             slot.set_unpurged(Unpurged::default());
             self.note_changed(slot)?;
-            slot.set_unmerged();
+            slot.backlog.set_unmerged();
         }
         if !was_open {
             self.close_unwritten(slot);
@@ -113,7 +112,7 @@ fn purge(
     let next = next_series(&shard)?;
     drop(writer);
 
-    let job = WriteJob { long: Some(&runs), ..WriteJob::new(store, slot, &shard) };
+    let job = WriteJob::new(store, slot, &shard).long(&runs);
     let deletion_filter = DeletionFilter::new(job, &pending, next)?;
     let written = deletion_filter.examine(&runs).and_then(|found| {
         slot.set_unpurged(found.unpurged);
@@ -152,7 +151,7 @@ pub(crate) fn rewrite_without(
     let Some(shard) = store.open.pin(slot.id)? else { return Ok(true) };
     let runs = shard.state()?.runs;
     let next = next_series(&shard)?;
-    let job = WriteJob { long: Some(&runs), ..WriteJob::new(store, slot, &shard) };
+    let job = WriteJob::new(store, slot, &shard).long(&runs);
     let deletion_filter = DeletionFilter::new(job, unwanted, next)?;
     match write(job, slot, &deletion_filter) {
         Ok(writer) => draft::install(store, slot, shard, writer, store.open.marks.get(slot.id)),
@@ -201,13 +200,13 @@ fn write<'a>(
     // The copy would give damaged tables a valid checksum.
     source.shard.check_again()?;
     let draft = draft::create(source.shard, 1)?;
-    let job = WriteJob { draft: true, ..WriteJob::new(source.store, slot, &draft) };
+    let job = WriteJob::new(source.store, slot, &draft);
 
     // Copy the runs while folds continue, and then the runs that those folds have added.
     let mut copier = RunCopier::new(source.shard, deletion_filter);
     for _ in 0..MAX_COPY_ROUNDS {
         let state = source.shard.state()?;
-        if !copier.catch_up(WriteJob { long: Some(&state.runs), ..job }, &state)? {
+        if !copier.catch_up(job.long(&state.runs), &state)? {
             break;
         }
     }

@@ -23,7 +23,7 @@ use crate::{
         state::SortedRun,
     },
     lmdb::{AccessPattern, EnvError, Prefetcher},
-    store::handle::OpenShard,
+    store::{backlog::overlaps, handle::OpenShard},
 };
 
 /// The runs whose time ranges overlap that of one run. Asking about blocks in ascending
@@ -129,14 +129,6 @@ fn find_column<'a>(groups: &'a [RowGroup], wanted: &Column) -> Option<(&'a RowGr
     let group = groups.get(groups.partition_point(is_earlier))?;
     let at = group.columns.binary_search_by_key(&key(wanted), key).ok()?;
     Some((group, &group.columns[at]))
-}
-
-/// Whether `other` may have replaced rows of `run`.
-pub(super) const fn overlaps(run: &SortedRun, other: &SortedRun) -> bool {
-    other.id != run.id
-        && !other.damaged
-        && other.min_time <= run.max_time
-        && run.min_time <= other.max_time
 }
 
 impl<'a> OverlappingRuns<'a> {

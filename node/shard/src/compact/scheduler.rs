@@ -32,17 +32,17 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use super::{
     fold_timing::FoldDelays,
-    merge::merges_are_behind,
     prune, purge,
     refusals::CompactionKind,
     watchdog::{self, Watchdog},
 };
 use crate::{
     StoreState,
+    build::work::log_failure,
     disk_watch::Call,
     error::ShardError,
     executor::{Executor, Worker},
-    store::slot::ShardStateSlot,
+    store::{backlog::merges_are_behind, slot::ShardStateSlot},
 };
 
 /// A job for one shard.
@@ -98,10 +98,10 @@ impl JobSchedule {
     /// Whether a merge will soon reduce the shard's runs. A dense pass gives up after a fold, but
     /// at its low priority that may take long.
     fn expects_merge(&self, slot: &ShardStateSlot) -> bool {
-        (self.merging.contains(&slot.id) || slot.is_unmerged())
+        (self.merging.contains(&slot.id) || slot.backlog.is_unmerged())
             && !self.unmergeable.contains(&slot.id)
             && !self.densifying.contains(&slot.id)
-            && slot.poisoned().is_none()
+            && slot.health.poisoned().is_none()
     }
 
     /// The next time at which a job may become due without a notification.
@@ -120,7 +120,8 @@ struct FoldPause {
 impl FoldPause {
     /// Whether healing or pruning still needs the time.
     fn is_needed(&self, store: &StoreState, shard: ShardId) -> bool {
-        let is_overdue = |slot: Arc<ShardStateSlot>| slot.is_overdue.load(Ordering::Relaxed);
+        let is_overdue =
+            |slot: Arc<ShardStateSlot>| slot.backlog.is_overdue.load(Ordering::Relaxed);
         store.healing_share.is_claimed(shard)
             || (!self.is_for_claim && store.slot(shard).is_some_and(is_overdue))
     }
@@ -333,7 +334,9 @@ impl CompactionPool {
             slots.split_at(slots.partition_point(|slot| slot.id <= schedule.last_merged_shard));
         let mut in_turn = after.iter().chain(before);
         in_turn
-            .find(|slot| is_free(slot.id) && slot.poisoned().is_none() && slot.take_unmerged())
+            .find(|slot| {
+                is_free(slot.id) && slot.health.poisoned().is_none() && slot.backlog.take_unmerged()
+            })
             .map(Arc::clone)
     }
 
@@ -358,16 +361,19 @@ impl CompactionPool {
 
         for slot in slots {
             let taken = schedule.folding.contains(&slot.id) || schedule.failed.contains(&slot.id);
-            if taken || schedule.resting_folds.contains_key(&slot.id) || slot.poisoned().is_some() {
+            if taken
+                || schedule.resting_folds.contains_key(&slot.id)
+                || slot.health.poisoned().is_some()
+            {
                 continue;
             }
-            if slot.is_unread() {
+            if slot.health.is_unread() {
                 return Some(Arc::clone(slot));
             }
 
             // Folds wait at `max_runs`. Otherwise merges could fall behind for ever, and reads
             // would get ever slower.
-            if slot.mergeable() >= store.config.max_runs && schedule.expects_merge(slot) {
+            if slot.backlog.mergeable() >= store.config.max_runs && schedule.expects_merge(slot) {
                 continue;
             }
 
@@ -443,8 +449,8 @@ impl CompactionPool {
         let more = log_failure(slot.id, done);
 
         match &job {
-            ShardJob::Merge(slot) if more || failed => slot.set_unmerged(),
-            ShardJob::Dense(slot) if failed => slot.restart_idle_count(),
+            ShardJob::Merge(slot) if more || failed => slot.backlog.set_unmerged(),
+            ShardJob::Dense(slot) if failed => slot.backlog.restart_idle_count(),
             ShardJob::Fold(slot) => self.rest_folds(slot, began.elapsed()),
             _ => {}
         }
@@ -485,19 +491,6 @@ impl CompactionPool {
 
         if failed || (matches!(job, ShardJob::Fold(_)) && !more) {
             schedule.failed.insert(slot.id);
-        }
-    }
-}
-
-/// Logs the error of a job. Returns whether the job did any work.
-pub(crate) fn log_failure(shard: ShardId, done: Result<bool, ShardError>) -> bool {
-    match done {
-        Ok(done) => done,
-        Err(ShardError::Gone(_) | ShardError::Closed) => false,
-        Err(error) => {
-            tracing::warn!(%shard, %error, "a compaction of the shard failed; will retry");
-            metrics::counter!("quorate_shard_failed_folds_total").increment(1);
-            false
         }
     }
 }

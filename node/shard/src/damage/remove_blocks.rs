@@ -40,8 +40,9 @@ impl ShardStore {
     /// The shards in which damaged blocks were found, and whose other data is usable.
     pub fn with_damaged_blocks(&self) -> Vec<ShardId> {
         let slots = self.inner.slots_snapshot();
-        let has_some =
-            |slot: &&Arc<ShardStateSlot>| slot.has_damaged_blocks() && slot.poisoned().is_none();
+        let has_some = |slot: &&Arc<ShardStateSlot>| {
+            slot.health.has_damaged_blocks() && slot.health.poisoned().is_none()
+        };
         slots.iter().filter(has_some).map(|slot| slot.id).collect()
     }
 
@@ -78,8 +79,8 @@ impl StoreState {
             }
             self.note_stored(slot, &shard)?;
         }
-        slot.set_damaged_blocks(false);
-        slot.set_unmerged();
+        slot.health.set_damaged_blocks(false);
+        slot.backlog.set_unmerged();
         Ok(removed)
     }
 }

@@ -22,13 +22,13 @@ use crate::{
 impl ShardStore {
     /// Whether the shard has lost data that repair has not fetched again.
     pub fn lacks(&self, shard: ShardId) -> bool {
-        self.inner.slot(shard).is_some_and(|slot| slot.is_lacking())
+        self.inner.slot(shard).is_some_and(|slot| slot.health.is_lacking())
     }
 
     /// All shards that lack data.
     pub fn lacking(&self) -> Vec<ShardId> {
         let slots = self.inner.slots_snapshot();
-        slots.iter().filter(|slot| slot.is_lacking()).map(|slot| slot.id).collect()
+        slots.iter().filter(|slot| slot.health.is_lacking()).map(|slot| slot.id).collect()
     }
 
     /// Counts how often a shard has begun to lack data since the store was opened.
@@ -45,7 +45,7 @@ impl ShardStore {
     /// The shards that are stopped because their files are damaged.
     pub fn damaged(&self) -> Vec<ShardId> {
         let slots = self.inner.slots_snapshot();
-        slots.iter().filter(|slot| slot.is_damaged()).map(|slot| slot.id).collect()
+        slots.iter().filter(|slot| slot.health.is_damaged()).map(|slot| slot.id).collect()
     }
 
     /// Resets a damaged shard to an empty one if its directory is gone or empty, so that there are
@@ -86,10 +86,10 @@ impl ShardStore {
     #[boxed]
     pub async fn mark_refilled(&self, shard: ShardId) -> Result<(), ShardError> {
         let inner = self.inner.clone();
-        let Some(slot) = inner.slot(shard).filter(|slot| slot.is_lacking()) else {
+        let Some(slot) = inner.slot(shard).filter(|slot| slot.health.is_lacking()) else {
             return Ok(());
         };
-        let losses = slot.losses();
+        let losses = slot.health.losses();
         self.inner.executor.run(move || inner.mark_refilled(&slot, losses)).await?
     }
 
@@ -137,35 +137,6 @@ impl StoreState {
         }
     }
 
-    /// Marks the shard as lacking, in memory.
-    pub(crate) fn note_lacking(&self, slot: &ShardStateSlot) {
-        slot.set_lacking(true);
-        self.loss_count.send_modify(|count| *count += 1);
-    }
-
-    /// Records that a damaged block was found in a shard, and requests its removal
-    /// ([`super::remove_blocks`]).
-    pub(crate) fn note_damaged_blocks(&self, shard: ShardId) {
-        self.losses.note(Owner::Here, Some(shard), None);
-        if let Some(slot) = self.slot(shard) {
-            slot.set_damaged_blocks(true);
-            self.damage_found.notify_one();
-        }
-    }
-
-    /// Creates the missing markers of shards that have stored rows. A *marker* is a file outside
-    /// the shard's directory, by which the node notices that the directory was lost. The first
-    /// release wrote no markers. If this fails, the next start tries again.
-    pub(crate) fn create_stored_markers(&self, shards: &[ShardId]) {
-        let name = |shard: &ShardId| markers::create_stored(&self.open.marker(*shard));
-        let named: Result<bool, ShardError> =
-            shards.iter().try_fold(false, |new, shard| Ok(name(shard)? || new));
-        let done = named.and_then(|new| if new { self.open.sync_markers() } else { Ok(()) });
-        if let Err(error) = done {
-            tracing::warn!(%error, "cannot create the marker files of shards; the loss of a shard's directory may go unnoticed");
-        }
-    }
-
     /// Deletes the damaged directories of a dropped shard.
     pub(crate) fn delete_moved_directories(&self, shard: ShardId) -> Result<(), ShardError> {
         let mut directories = self.moved_directories().clone();
@@ -179,7 +150,7 @@ impl StoreState {
 
     fn reset_damaged(&self, shard: ShardId) -> Result<PathBuf, ShardError> {
         self.open.check_writable()?;
-        let slot = self.slot(shard).filter(|slot| slot.is_damaged());
+        let slot = self.slot(shard).filter(|slot| slot.health.is_damaged());
         let slot = slot.ok_or(ShardError::Gone(shard))?;
         // Wait for a running merge first, because it may need the write lock before it ends. No new
         // merge can begin.
@@ -204,13 +175,13 @@ impl StoreState {
         let shard = slot.id;
         // The lock keeps new runs from becoming live.
         let _writer = slot.lock_writes()?;
-        if !slot.is_lacking() || slot.losses() != losses {
+        if !slot.health.is_lacking() || slot.health.losses() != losses {
             return Ok(());
         }
         let pin = self.open.pin(shard)?;
         let stores = pin.map_or(Ok(false), |open| open.state().map(|state| !state.runs.is_empty()));
         markers::note_repaired(&self.open.marker(shard), stores?)?;
-        slot.set_lacking(false);
+        slot.health.set_lacking(false);
         Ok(())
     }
 }

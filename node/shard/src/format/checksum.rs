@@ -13,8 +13,7 @@ use bytes::Buf;
 use heed::{RoTxn, RwTxn};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::state;
-use crate::store::handle::ShardTables;
+use super::{state, tables::ShardTables};
 
 /// The key of the record in the `state` table.
 pub(crate) const KEY: &[u8] = b"checksum";

@@ -33,10 +33,18 @@ const MAGIC: &[u8; 8] = b"QSHARD\r\n";
 const DROPPED_EXTENSION: &str = "dropped";
 /// The extension of a directory with a file that is being received.
 pub(crate) const INCOMING_EXTENSION: &str = "incoming";
+/// The subdirectory of the shard that holds a *draft*, the new file of a dense pass or a purge.
+pub(crate) const DRAFT_DIRECTORY: &str = "dense.new";
 
 /// The directory of a shard.
 pub(crate) fn path(root: &Path, shard: ShardId) -> PathBuf {
     root.join(shard.to_string())
+}
+
+/// Removes the draft in a shard's directory, if there is one.
+pub(crate) fn remove_draft(shard: &Path) -> Result<(), ShardError> {
+    let draft = shard.join(DRAFT_DIRECTORY);
+    if draft.exists() { delete(&draft) } else { Ok(()) }
 }
 
 /// Adds the operation and the path to an I/O error.

@@ -14,11 +14,9 @@ use super::{
     block::{BlockView, RowGroup, SharedEntries, SharedRunParts},
     checksum::{TableChecksum, TableId},
     series::SeriesId,
+    tables::ShardTables,
 };
-use crate::{
-    lmdb::{Prefetcher, Table},
-    store::handle::ShardTables,
-};
+use crate::lmdb::{Prefetcher, Table};
 
 pub(crate) const KEY_LEN: usize = 20;
 /// Flipping this bit makes signed times sort correctly as unsigned bytes.

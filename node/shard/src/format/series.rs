@@ -24,8 +24,9 @@ use super::{
     checksum::{TableChecksum, TableId},
     packed::{self, AllEntries, FIRST_PLAIN, PagePacker},
     state,
+    tables::ShardTables,
 };
-use crate::{lmdb::prefetch_after, store::handle::ShardTables};
+use crate::lmdb::prefetch_after;
 
 /// The id of a series within a shard. Ids are assigned in the order of arrival, from 1.
 pub(crate) type SeriesId = u64;

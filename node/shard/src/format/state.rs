@@ -9,8 +9,7 @@ use bytes::Buf;
 use heed::RoTxn;
 use quorate_protocol::id::{Sequence, Version};
 
-use super::checksum;
-use crate::store::handle::ShardTables;
+use super::{checksum, tables::ShardTables};
 
 /// The key of the record in the `state` table.
 pub(crate) const KEY: &[u8] = b"state";

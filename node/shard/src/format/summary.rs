@@ -19,9 +19,25 @@ use quorate_node_disk::platform::OPEN_WITHOUT_ACCESS_TIME;
 use quorate_protocol::id::{DeletionId, Sequence, Version};
 use rustix::fs::{Mode, OFlags};
 
-use crate::store::slot::StoredSize;
-
 const FILE_NAME: &str = "summary";
+
+/// The size of a shard's stored data, as it is cached in memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct StoredSize {
+    /// Series in its tables.
+    pub(crate) series: u64,
+    /// Live runs.
+    pub(crate) runs: u64,
+    /// Bytes of their blocks.
+    pub(crate) bytes: u64,
+    /// Whether a run has a damaged block.
+    pub(crate) damaged: bool,
+    /// Whether the tables have a checksum.
+    pub(crate) has_checksum: bool,
+    /// The latest time in the runs. It is `None` without runs, and if the summary of an earlier
+    /// release did not say.
+    pub(crate) latest: Option<i64>,
+}
 
 /// The counters of the state record, and the size of the stored data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -33,9 +33,12 @@ use quorate_protocol::{
 
 use super::{DATA_FILE, FileHasher};
 use crate::{
-    Config, ShardError, ShardStore, StoreState,
+    ShardStore, StoreState,
+    check::image::open_received,
     compact::draft::move_file,
+    config::Config,
     disk::is_full,
+    error::ShardError,
     executor::Executor,
     fault::Step,
     format::{
@@ -45,10 +48,10 @@ use crate::{
         run::BlockKey,
         series,
         state::{self, StateRecord},
+        tables::ShardTables,
     },
     lmdb::{self, EnvError},
-    store::handle::{OpenShard, ShardTables},
-    verify::image::open_received,
+    store::handle::OpenShard,
 };
 
 /// The file is synced after this many bytes at the latest, so that the disk works while the next

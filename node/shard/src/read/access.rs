@@ -15,21 +15,17 @@ use quorate_protocol::{
     point::key::unescape_measurement,
 };
 
-use super::{
-    block_cache::UnreadableBlock, memory::ReadMemory, scope::ScanScope, time_slice::TimeSlice,
-};
+use super::{block_cache::UnreadableBlock, memory::ReadMemory};
 use crate::{
-    ShardDeletions, ShardStore, StoreState,
-    damage::quarantine,
+    ShardStore, StoreState,
+    deletions::ShardDeletions,
     error::ShardError,
     fault::Step,
-    format::{run::BlockKey, state::SortedRun},
+    format::{quarantine, run::BlockKey, state::SortedRun, tables::ShardTables},
     lmdb::{AccessPattern, DiskWaits},
-    store::{
-        handle::{OpenShard, ShardTables},
-        outline::StoredOutline,
-        slot::ShardStateSlot,
-    },
+    memtable::{FreshBatch, index::IndexLimits},
+    request::{scope::ScanScope, time_slice::TimeSlice},
+    store::{handle::OpenShard, outline::StoredOutline, slot::ShardStateSlot},
 };
 
 /// One read transaction of a shard, with the state that a read needs during it.
@@ -103,10 +99,19 @@ impl Access {
         }
         let deletions = store.deletions(id).map_err(|_| ShardError::Gone(id))?;
         let slot = store.slot(id);
-        let losses = slot.as_ref().map_or(0, |slot| slot.losses());
+        let losses = slot.as_ref().map_or(0, |slot| slot.health.losses());
         let store = Arc::clone(store);
         let time_slice = TimeSlice::default();
         Ok(Self { store, id, slot, deletions, losses, has_prefetched: false, time_slice })
+    }
+
+    /// The limits within which this read uses the index of fresh batches.
+    pub(super) fn index_limits(&self) -> IndexLimits<'_> {
+        IndexLimits {
+            budget: &self.store.reads().indexed,
+            large: FreshBatch::large(&self.store.config),
+            time_slice: &self.time_slice,
+        }
     }
 
     /// The deletions that may cover stored values now.
@@ -126,10 +131,10 @@ impl Access {
             fresh.first().is_none() && !fresh.is_gone()
         };
         is_folded
-            && slot.losses() == self.losses
-            && !slot.is_lacking()
-            && !slot.is_unread()
-            && slot.poisoned().is_none()
+            && slot.health.losses() == self.losses
+            && !slot.health.is_lacking()
+            && !slot.health.is_unread()
+            && slot.health.poisoned().is_none()
             && !self.pending().is_some_and(|pending| pending.may_hide_wanted_values(scope))
     }
 
@@ -172,7 +177,7 @@ impl Access {
 
     /// Fails if the shard has lost data since the read was admitted.
     pub(super) fn check_losses(&self) -> Result<(), ShardError> {
-        let has_lost = self.slot.as_ref().is_some_and(|slot| slot.losses() != self.losses);
+        let has_lost = self.slot.as_ref().is_some_and(|slot| slot.health.losses() != self.losses);
         if has_lost { Err(ShardError::LostRows(self.id)) } else { Ok(()) }
     }
 

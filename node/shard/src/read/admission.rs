@@ -22,8 +22,8 @@ use std::{
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{memory::Lease, time_slice::TimeSlice};
-use crate::{ShardStore, StoreState, error::ShardError};
+use super::memory::Lease;
+use crate::{ShardStore, StoreState, error::ShardError, request::time_slice::TimeSlice};
 
 /// The working time after which a read leaves the class `Quick`, and the class `Medium`.
 const QUICK_WORK_LIMIT: Duration = Duration::from_millis(25);

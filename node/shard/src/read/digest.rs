@@ -25,13 +25,13 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
     concurrent::ConcurrentShards,
-    filter::ScanFilter,
     memory::{CACHE_BYTES, Lease},
     scan::Scan,
 };
 use crate::{
     ShardStore,
     error::{ScanError, ShardError},
+    request::filter::ScanFilter,
 };
 
 /// The memory of a bucket.
@@ -212,7 +212,7 @@ impl ShardStore {
         let read = move || {
             ConcurrentShards::new(&inner, CACHE_BYTES, false).all(shards, |shard| {
                 let plan = inner.plan_digest(shard, &DigestFilter::default());
-                let is_whole = inner.slot(shard).is_some_and(|slot| !slot.is_lacking());
+                let is_whole = inner.slot(shard).is_some_and(|slot| !slot.health.is_lacking());
                 (is_whole && plan.unread.is_empty()).then_some(plan.stored_sum.digest)
             })
         };

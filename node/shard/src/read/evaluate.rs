@@ -18,13 +18,11 @@ use quorate_protocol::{
 use super::{
     access::Access,
     field_summary::FieldSummary,
-    filter::ScanFilter,
     first_pages::{self, FirstPage},
     paged::{PagedRead, ResultPage, StepOutput},
     scanner::{ReadStart, ScanConsumer, ScanPiece, ShardScanner},
-    scope::ScanScope,
-    time_slice::TimeSlice,
 };
+use crate::request::{filter::ScanFilter, scope::ScanScope, time_slice::TimeSlice};
 
 /// The size of a page. Small pages let the reader work on the first answers while the node computes
 /// the next.

@@ -40,10 +40,10 @@ impl ShardStore {
     /// Whether a read of the shard may miss rows that it has accepted.
     pub fn is_impaired(&self, shard: ShardId) -> bool {
         self.inner.slot(shard).is_some_and(|slot| {
-            slot.is_unread()
-                || slot.is_lacking()
-                || slot.has_damaged_blocks()
-                || slot.poisoned().is_some()
+            slot.health.is_unread()
+                || slot.health.is_lacking()
+                || slot.health.has_damaged_blocks()
+                || slot.health.poisoned().is_some()
         })
     }
 
@@ -83,7 +83,7 @@ impl ShardStore {
         if search.has_missed_blocks {
             return Err(ShardError::LostRows(shard));
         }
-        if slot.is_over() {
+        if slot.backlog.is_over() {
             self.close_unwritten(shard).await?;
         }
 

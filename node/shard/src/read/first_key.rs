@@ -128,5 +128,5 @@ fn confirm(slot: &ShardStateSlot, first: Option<Bytes>) -> FirstKey {
     if slot.fresh().is_gone() {
         return Err(ShardError::Gone(slot.id));
     }
-    Ok(if slot.is_lacking() { Some(Bytes::new()) } else { first })
+    Ok(if slot.health.is_lacking() { Some(Bytes::new()) } else { first })
 }

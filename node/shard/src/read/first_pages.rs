@@ -32,9 +32,8 @@ use super::{
     list::Listing,
     memory::Lease,
     paged::{PagedRead, SteppedRead},
-    time_slice::TimeSlice,
 };
-use crate::{ShardStore, StoreState};
+use crate::{ShardStore, StoreState, request::time_slice::TimeSlice};
 
 /// The number of steps that a shard gets for its first page. The first number applies until a shard
 /// has produced no page, and the second from then on, because the work on such a shard is wasted.

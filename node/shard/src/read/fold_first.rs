@@ -22,14 +22,16 @@ use std::{
 use quorate_protocol::id::{Sequence, ShardId};
 use tokio::time::sleep;
 
-use super::{access::Access, scanner::ReadStart, scope::ScanScope};
+use super::{access::Access, scanner::ReadStart};
 use crate::{
-    ShardError, ShardStore, StoreState,
-    compact::scheduler::log_failure,
+    ShardStore, StoreState,
+    build::work::log_failure,
     disk_watch::Call,
+    error::ShardError,
     executor::Executor,
+    memtable::{FreshBatch, is_worth_a_fold},
+    request::scope::ScanScope,
     store::slot::ShardStateSlot,
-    write::fresh::{FreshBatch, is_worth_a_fold},
 };
 
 /// How long a repair pauses while merges are behind, and how many times. The total stays well below
@@ -105,7 +107,7 @@ pub(super) fn fold_overdue(access: &Access, times: &Range<i64>, last: Sequence) 
     let Access { store, slot: Some(slot), .. } = access else { return false };
     let entries = slot.fresh().within(times.start, times.end, last);
     is_worth_folding(store, &entries)
-        && slot.mergeable() < store.config.max_runs
+        && slot.backlog.mergeable() < store.config.max_runs
         && fold_for_read(access, times, last)
 }
 
@@ -172,10 +174,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        Config, Scan, ScanFilter, SeriesRows,
-        fault::NoProbe,
-        read::{list::Listing, time_slice::TimeSlice},
-        tests::support::*,
+        Config, Scan, ScanFilter, SeriesRows, fault::NoProbe, read::list::Listing,
+        request::time_slice::TimeSlice, tests::support::*,
     };
 
     /// Returns a store, and a function that writes a row of each of 40 series, with a later time at
@@ -260,7 +260,7 @@ mod tests {
             let (store, mut write) = store(Config { max_runs, ..sizes }, dir.path());
             (0..20).for_each(|_| write());
             assert_eq!(read(&store, ScanFilter::default()), 800);
-            assert_eq!(store.inner.slot(SHARD).unwrap().mergeable(), runs);
+            assert_eq!(store.inner.slot(SHARD).unwrap().backlog.mergeable(), runs);
         }
     }
 
@@ -316,7 +316,11 @@ mod tests {
         });
         drop(hanging);
         drop(slot.read_fold.blocking_lock());
-        assert_eq!(slot.mergeable(), 1, "the first fold has gone on, and no other has begun");
+        assert_eq!(
+            slot.backlog.mergeable(),
+            1,
+            "the first fold has gone on, and no other has begun"
+        );
     }
 
     #[test]

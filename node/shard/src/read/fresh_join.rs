@@ -16,7 +16,7 @@ use quorate_protocol::{
     rows::{Rows, sparse},
 };
 
-use super::{fresh_index::ChargedValue, fresh_pieces::of};
+use crate::memtable::{index::ChargedValue, pieces::of};
 
 /// Pieces are short if they have at most this many rows on average, as those of scrapes do.
 const SHORT_PIECE_ROWS: usize = 4;

@@ -14,11 +14,16 @@ use quorate_protocol::{batch::EncodedMeasurement, id::Sequence};
 use super::{
     access::Access,
     fold_first::{fold_overdue, is_decoded_too_often},
-    fresh_index::{FreshIndex, SeriesKeyRange},
     fresh_rows::{MAX_REMEMBERED_LISTS, entries},
-    scope::ScanScope,
 };
-use crate::{error::ShardError, write::fresh::FreshBatch};
+use crate::{
+    error::ShardError,
+    memtable::{
+        FreshBatch,
+        index::{FreshIndex, SeriesKeyRange},
+    },
+    request::scope::ScanScope,
+};
 
 /// A pass over the fresh keys.
 pub(super) struct FreshKeys {
@@ -73,7 +78,8 @@ impl FreshKeys {
         while let (Some((mut entries, round)), Some(name)) =
             (self.indexed.take(), &scope.measurement)
         {
-            let found = self.index.find(access, name, scope, entries.clone(), &round);
+            let found =
+                self.index.find(access.index_limits(), name, scope, entries.clone(), &round);
             let others: BTreeSet<_> = found.others.iter().map(|entry| entry.sequence).collect();
             entries.retain(|entry| !others.contains(&entry.sequence));
             self.others.extend(found.others);

@@ -35,15 +35,20 @@ use quorate_protocol::{
 use super::{
     access::Access,
     fold_first::{fold_for_read, fold_overdue, is_decoded_too_often},
-    fresh_index::{FreshIndex, IndexMatches, IndexedSeries, SeriesKeyRange, rows_of},
     fresh_join::{FreshRowSource, bundles, is_sparse, join},
-    fresh_pieces::{FreshPiece, FreshPieceList, time_range, within},
     fresh_search::TagPrefilter,
     memory::{CACHE_BYTES, Lease},
-    scope::ScanScope,
 };
 use crate::{
-    ShardDeletions, error::ShardError, store::slot::ShardStateSlot, write::fresh::FreshBatch,
+    deletions::ShardDeletions,
+    error::ShardError,
+    memtable::{
+        FreshBatch,
+        index::{FreshIndex, IndexMatches, IndexedSeries, SeriesKeyRange, rows_of},
+        pieces::{FreshPiece, FreshPieceList, time_range, within},
+    },
+    request::scope::ScanScope,
+    store::slot::ShardStateSlot,
 };
 
 /// The memory of a series that a read has taken from the index.
@@ -278,7 +283,7 @@ impl FreshRowCollector {
             if lease.cover(bytes) { self.round.clone() } else { self.round.clone().small() };
         let mut found = match &scope.measurement {
             _ if entries.is_empty() => IndexMatches::default(),
-            Some(name) => index.find(access, name, scope, entries, &round),
+            Some(name) => index.find(access.index_limits(), name, scope, entries, &round),
             // Reads of all measurements are repairs and exports, which seldom come back to a batch.
             None => IndexMatches { others: entries, ..IndexMatches::default() },
         };

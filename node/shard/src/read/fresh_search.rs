@@ -1,5 +1,6 @@
 //! Finds the series that a read asks for in the fresh batches, which are those still in memory. It
-//! searches the batches directly, without building the [index](super::fresh_index) of their series.
+//! searches the batches directly, without building the [index](crate::memtable::index) of their
+//! series.
 //!
 //! Indexing a batch costs work for each of its series. Under a flood of writes, a dashboard panel
 //! for a single host would pay that for all batches in memory. A search instead looks up one tag in
@@ -17,8 +18,8 @@ use quorate_protocol::{
     select::Matcher,
 };
 
-use super::{access::Access, scope::ScanScope};
-use crate::write::fresh::FreshBatch;
+use super::access::Access;
+use crate::{memtable::FreshBatch, request::scope::ScanScope};
 
 /// The most matching series in one batch for which a direct search is used instead of the index. A
 /// read of more series probably takes many requests, and the index lets them share the work.

@@ -27,16 +27,17 @@ use quorate_protocol::select::{Listed, Matcher};
 use self::{names::SmallestNames, survivors::SurvivingSeries};
 use super::{
     access::{Access, ShardSnapshot},
-    filter::ScanFilter,
     first_pages::{self, FirstPage},
     fresh_keys::FreshKeys,
     paged::{PagedRead, ResultPage, StepOutput, SteppedRead},
     scanner::ShardScanner,
-    scope::ScanScope,
-    time_slice::TimeSlice,
     walk::{SeriesWalk, VisitOutcome, WalkPosition},
 };
-use crate::{error::ShardError, format::index::browse::IndexBrowser};
+use crate::{
+    error::ShardError,
+    format::index::browse::IndexBrowser,
+    request::{filter::ScanFilter, scope::ScanScope, time_slice::TimeSlice},
+};
 
 /// A round collects this many times the bytes of a page, because a name takes more in memory than
 /// in a page.

@@ -3,7 +3,7 @@
 //! | share | use |
 //! |---|---|
 //! | 45 % | [seats](super::admission): the minimum memory of each read |
-//! | 30 % | the [index of fresh batches](super::fresh_index) |
+//! | 30 % | the [index of fresh batches](crate::memtable::index) |
 //! | 25 % | spare memory, which reads lease for caches while there is some |
 //!
 //! The [cache of windows](super::window_cache) borrows the memory that these shares leave unused,
@@ -22,7 +22,7 @@ use super::{
     admission::ReadAdmission, concurrent, list::name_cache::NameCache, selections::SelectionCache,
     window_cache::WindowCache,
 };
-use crate::{Config, ShardStore, StoreState};
+use crate::{ShardStore, StoreState, config::Config};
 
 /// The memory of a store that is used without a node.
 const DEFAULT_BYTES: usize = 1 << 30;

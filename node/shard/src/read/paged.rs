@@ -11,8 +11,11 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use super::{access::Access, memory::Lease, stored::DECODED_SIZE_RATIO, time_slice::TimeSlice};
-use crate::error::{ScanError, ShardError};
+use super::{access::Access, memory::Lease, stored::DECODED_SIZE_RATIO};
+use crate::{
+    error::{ScanError, ShardError},
+    request::time_slice::TimeSlice,
+};
 
 /// The number of steps after which the time slice of a query ends, even without results and under a
 /// paused clock.

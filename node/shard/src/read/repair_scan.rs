@@ -9,7 +9,8 @@
 
 use quorate_protocol::{boxed, id::ShardId};
 
-use crate::{Scan, ScanFilter, ScanItem, ShardError, ShardStore};
+use super::scan::{Scan, ScanItem};
+use crate::{ShardStore, error::ShardError, request::filter::ScanFilter};
 
 /// A scan on a thread of low priority.
 pub struct RepairScan {

@@ -18,33 +18,14 @@ use quorate_protocol::{
 
 use super::{
     access::Access,
-    filter::ScanFilter,
     paged::{PagedRead, StepOutput},
     scanner::{ReadStart, ScanConsumer, ScanPiece, ShardScanner},
-    scope::ScanScope,
-    time_slice::TimeSlice,
 };
 use crate::{
     ShardStore,
     error::{ScanError, ShardError},
+    request::{SeriesRows, filter::ScanFilter, scope::ScanScope, time_slice::TimeSlice},
 };
-
-/// Some rows of a series. A large series comes in several of these, in the order of time.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SeriesRows {
-    /// The canonical key.
-    pub key: Bytes,
-    /// The rows. Rows with the same time are never split over two items.
-    pub rows: Rows,
-}
-
-impl SeriesRows {
-    /// The approximate memory that the key and the rows take, in bytes.
-    #[must_use]
-    pub fn approximate_bytes(&self) -> usize {
-        self.key.len() + self.rows.approximate_bytes()
-    }
-}
 
 /// An item of a scan. After [`ScanError::Damaged`] the scan continues. Any other error ends it.
 pub type ScanItem = Result<SeriesRows, ScanError>;

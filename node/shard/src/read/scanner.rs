@@ -24,18 +24,19 @@ use super::{
     access::{Access, PendingDeletions, ShardSnapshot},
     block_cache::UnreadableBlock,
     field_summary::FieldSummary,
-    fresh_index::SeriesKeyRange,
     fresh_rows::{FreshRowCollector, FreshRows, FreshSeries},
     paged::{PagedRead, StepOutput, SteppedRead},
-    scope::ScanScope,
     stored::{DECODED_SIZE_RATIO, DecodedBlocks, StoredRowReader, StoredWindow, WindowChunk},
     walk::{SeriesWalk, VisitOutcome, WalkPosition},
 };
 use crate::{
-    Config, StoreState,
+    StoreState,
+    config::Config,
     error::{ScanError, ShardError},
     fault::Step,
     format::series::SeriesId,
+    memtable::index::SeriesKeyRange,
+    request::scope::ScanScope,
 };
 
 /// Consecutive rows of one series, or their summary. Pieces come in the time order that the read

@@ -5,10 +5,7 @@
 
 use heed::{MdbError, RoTxn};
 
-use crate::{
-    format::{block::BlockView, run::BlockKey, series::SeriesId},
-    store::handle::ShardTables,
-};
+use crate::format::{block::BlockView, run::BlockKey, series::SeriesId, tables::ShardTables};
 
 /// A block in LMDB.
 pub(super) struct LocatedBlock<'txn> {

@@ -14,8 +14,11 @@ use bytes::Bytes;
 use quorate_memory::MutexExt;
 use quorate_protocol::id::ShardId;
 
-use super::{access::ShardSnapshot, memory::Lease, scope::ScanScope};
-use crate::format::{index::set::IdSet, series::SeriesId, state::SortedRun};
+use super::{access::ShardSnapshot, memory::Lease};
+use crate::{
+    format::{index::set::IdSet, series::SeriesId, state::SortedRun},
+    request::scope::ScanScope,
+};
 
 /// The maximum number of cached selections, which bounds the time of a lookup.
 const MAX_ENTRIES: usize = 256;

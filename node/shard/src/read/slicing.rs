@@ -7,10 +7,7 @@
 use heed::RoTxn;
 use quorate_protocol::hash::Slice;
 
-use crate::{
-    format::{index::set::IdSet, series},
-    store::handle::ShardTables,
-};
+use crate::format::{index::set::IdSet, series, tables::ShardTables};
 
 /// The number of entries that one read transaction visits. This takes some milliseconds.
 const ENTRIES_PER_TXN: usize = 8192;

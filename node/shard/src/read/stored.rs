@@ -33,7 +33,6 @@ use super::{
     block_cache::{BlockCache, CachedBlock, UnreadableBlock, bytes_of},
     field_summary::FieldSummary,
     memory::{Lease, ReadMemory, WINDOW_BYTES},
-    scope::ScanScope,
     seek::{LocatedBlock, confirm_start, follows, seek},
     window_cache::{BlockIdentity, WindowCache, WindowCacheLookup},
 };
@@ -43,9 +42,11 @@ use crate::{
         run::{BlockKey, RunEntries},
         series::SeriesId,
         state::SortedRun,
+        tables::ShardTables,
     },
     lmdb::Prefetcher,
-    store::handle::{OpenShard, ShardTables},
+    request::scope::ScanScope,
+    store::handle::OpenShard,
 };
 
 /// The assumed ratio of decoded to stored bytes. The work of a read is counted in stored bytes, so

@@ -70,7 +70,7 @@ impl StoreState {
 
     fn span(&self, shard: ShardId) -> Result<Spanned, ShardError> {
         let Some(slot) = self.slot(shard) else { return Ok(Spanned::EMPTY) };
-        if let Some(error) = slot.poisoned() {
+        if let Some(error) = slot.health.poisoned() {
             return Err(error);
         }
         let of = |from, last: i64, rows| Spanned { from, to: last.saturating_add(1), rows };

@@ -24,13 +24,17 @@ use quorate_protocol::{
 use self::{blocks::BlockUsagePass, tally::FootprintTally};
 use super::{
     access::{Access, ShardSnapshot},
-    filter::ScanFilter,
     fresh_keys::VisitedSeriesLists,
     memory::{CACHE_BYTES, Lease},
-    scope::ScanScope,
     walk::{SeriesWalk, VisitOutcome, WalkPosition},
 };
-use crate::{ShardStore, Unpurged, error::ShardError, write::fresh::FreshBatch};
+use crate::{
+    ShardStore,
+    deletions::Unpurged,
+    error::ShardError,
+    memtable::FreshBatch,
+    request::{filter::ScanFilter, scope::ScanScope},
+};
 
 /// The most bytes by which the tally grows in one step.
 const STEP_BYTES: usize = 4 << 20;

@@ -19,13 +19,15 @@ use super::{
     access::ShardSnapshot,
     active_series::{ActiveSearchStep, ActiveSeriesSearch},
     memory::{CACHE_BYTES, Lease},
-    scope::ScanScope,
     selections::{CandidateSeries, KEY_BYTES, SelectionKey, SeriesSelection},
     slicing::HashRangeSearch,
 };
-use crate::format::{
-    index::{set::IdSet, tag_search::TagSearch},
-    series::{self, InOrder, SeriesId, SeriesLookup},
+use crate::{
+    format::{
+        index::{set::IdSet, tag_search::TagSearch},
+        series::{self, InOrder, SeriesId, SeriesLookup},
+    },
+    request::scope::ScanScope,
 };
 
 /// The number of series, wanted or not, that one read transaction visits. This takes some

@@ -8,7 +8,7 @@ use std::{fs, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 use quorate_protocol::boxed;
 
 use super::slot::ShardStateSlot;
-use crate::{ShardSize, ShardStore, StoreState};
+use crate::{ShardStore, StoreState, counters::ShardSize};
 
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;

@@ -13,8 +13,7 @@ use heed::RoTxn;
 use quorate_protocol::{message::Spanned, point::key::measurement_of};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::handle::ShardTables;
-use crate::format::{series::InOrder, state::SortedRun};
+use crate::format::{series::InOrder, state::SortedRun, tables::ShardTables};
 
 /// The memory for the keys of one outline. It is enough for some dozens of measurements.
 const MAX_BYTES: usize = 4 << 10;

@@ -19,21 +19,21 @@ use quorate_memory::{MutexExt, ignore_poison};
 use quorate_protocol::id::ShardId;
 
 use super::{
-    handle::{CheckedDirectory, FILE_GONE_REASON, OpenShard},
+    handle::{CheckedDirectory, OpenShard},
     limits::OpenShardLimits,
     outline::StoredOutline,
     registry::{OpenShardRegistry, PoolVacancy, UnusedShard},
+    series_cache::SeriesCacheContext,
     versions::VersionCache,
 };
 use crate::{
+    check::precheck,
     config::Config,
     deletions::PurgeMarks,
     disk_watch::DiskWatch,
     error::ShardError,
-    format::{directory, markers, summary},
+    format::{directory, markers, summary, tables::FILE_GONE_REASON},
     lmdb::PageChecksums,
-    verify,
-    write::series_cache::SeriesCacheContext,
 };
 
 /// How long new pins of a shard are held back, so that the existing pins can end before its file is
@@ -112,6 +112,19 @@ impl OpenShards {
     /// The directory of the markers.
     pub(crate) fn marker_directory(&self) -> &Path {
         &self.marker_directory
+    }
+
+    /// Creates the missing markers of shards that have stored rows. A *marker* is a file outside
+    /// the shard's directory, by which the node notices that the directory was lost. The first
+    /// release wrote no markers. If this fails, the next start tries again.
+    pub(crate) fn create_stored_markers(&self, shards: &[ShardId]) {
+        let name = |shard: &ShardId| markers::create_stored(&self.marker(*shard));
+        let named: Result<bool, ShardError> =
+            shards.iter().try_fold(false, |new, shard| Ok(name(shard)? || new));
+        let done = named.and_then(|new| if new { self.sync_markers() } else { Ok(()) });
+        if let Err(error) = done {
+            tracing::warn!(%error, "cannot create the marker files of shards; the loss of a shard's directory may go unnoticed");
+        }
     }
 
     /// Makes new markers durable.
@@ -280,7 +293,7 @@ impl OpenShards {
     fn check(&self, registry: RegistryGuard<'_>, id: ShardId) -> Result<(), ShardError> {
         let _claim = self.claim(registry, id, false);
         let is_stored = markers::is_stored(&self.marker(id));
-        let checksums = verify::check_closed(&self.path(id), is_stored)?;
+        let checksums = precheck::check_closed(&self.path(id), is_stored)?;
         self.lock().checked.insert(id, checksums);
         Ok(())
     }
@@ -453,7 +466,7 @@ impl OpenShards {
 
     /// See [`OpenShardRegistry::sweep`]. It also frees the version tables, which are quick to read
     /// again.
-    pub(super) fn sweep(&self) -> Vec<UnusedShard> {
+    pub(crate) fn sweep(&self) -> Vec<UnusedShard> {
         self.versions.clear();
         self.lock().sweep(&self.limits)
     }

@@ -65,13 +65,13 @@ pub(super) enum PoolVacancy {
 /// An open shard that was not used during the last `sweeps` intervals between calls of
 /// `OpenShardRegistry::sweep`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct UnusedShard {
-    pub(super) id: ShardId,
-    pub(super) sweeps: u32,
-    pub(super) is_writable: bool,
+pub(crate) struct UnusedShard {
+    pub(crate) id: ShardId,
+    pub(crate) sweeps: u32,
+    pub(crate) is_writable: bool,
     /// Whether keeping the shard open may cost too much memory. The page tables of its memory map
     /// are counted together with those of all smaller unused shards.
-    pub(super) is_large: bool,
+    pub(crate) is_large: bool,
 }
 
 #[derive(Default)]

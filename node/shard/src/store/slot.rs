@@ -1,53 +1,36 @@
 //! The *slot* of a shard: its state in memory, which exists whether or not its file is open. It has
-//! the shard's fresh batches, its locks, and the flags by which the scheduler finds work.
+//! the shard's fresh batches, its locks, its [health](super::health) and its
+//! [backlog](super::backlog).
 //!
 //! Invariants: a thread holds the write lock to change the state record, which lists the live runs,
 //! or to drop the shard. A fold or an ingest holds it during all of its work, and a compaction only
 //! for its final commit. A thread holds the [`MergeGuard`] to remove runs. A thread that waits for
 //! that guard keeps no shard open and holds no lock, so the holder always finishes. The lock of
-//! `fresh` is held only to push or copy references, never during I/O. A *poisoned* shard takes no
-//! writes, and stays poisoned until the next start, unless it is reset.
+//! `fresh` is held only to push or copy references, never during I/O.
 
 use std::sync::{
     Arc, Condvar, Mutex, MutexGuard,
-    atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering},
+    atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering},
 };
 
 use quorate_memory::{MutexExt, ignore_poison};
 use quorate_protocol::id::ShardId;
 
+use super::{backlog::CompactionBacklog, health::ShardHealth};
 use crate::{
+    check::report::VerifiedCopy,
     deletions::Unpurged,
     error::ShardError,
-    verify::remaining_copy::VerifiedCopy,
-    write::{
-        cardinality::FreshHashes,
-        fresh::{Memtable, MemtableBudget},
-    },
+    format::summary::StoredSize,
+    memtable::{Memtable, MemtableBudget, hashes::FreshHashes},
 };
-
-/// The size of a shard's stored data, as it is cached in memory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct StoredSize {
-    /// Series in its tables.
-    pub(crate) series: u64,
-    /// Live runs.
-    pub(crate) runs: u64,
-    /// Bytes of their blocks.
-    pub(crate) bytes: u64,
-    /// Whether a run has a damaged block.
-    pub(crate) damaged: bool,
-    /// Whether the tables have a checksum.
-    pub(crate) has_checksum: bool,
-    /// The latest time in the runs. It is `None` without runs, and if the summary of an earlier
-    /// release did not say.
-    pub(crate) latest: Option<i64>,
-}
 
 /// A shard's state in memory.
 #[derive(Debug)]
 pub(crate) struct ShardStateSlot {
     pub(crate) id: ShardId,
+    pub(crate) health: ShardHealth,
+    pub(crate) backlog: CompactionBacklog,
     /// The batches that are in the journal but not yet in the shard's file.
     fresh: Mutex<Memtable>,
     write_lock: Mutex<()>,
@@ -59,47 +42,12 @@ pub(crate) struct ShardStateSlot {
     pub(crate) read_fold: Arc<tokio::sync::Mutex<()>>,
     /// The number of threads that wait for the write lock or for a fold.
     waiting_threads: AtomicUsize,
-    /// Why the shard takes no writes, if it is poisoned.
-    poison: Mutex<Option<Arc<str>>>,
-    /// Whether `poison` has a cause. The scheduler asks this of every shard for each job, so it
-    /// must take no lock.
-    is_poisoned: AtomicBool,
-    /// The shard is poisoned because its files are damaged.
-    damaged: AtomicBool,
-    /// Damaged blocks were found, and are still in their runs.
-    damaged_blocks: AtomicBool,
-    /// The file has changed while the node was stopped, and was not verified since.
-    suspect: AtomicBool,
-    /// How often the shard has lost data since the start.
-    loss_count: AtomicU64,
-    /// The shard has lost data that repair has not fetched again.
-    lacking: AtomicBool,
-    /// The shard's files could not be opened since the start; see [`super::recovery`].
-    never_opened: AtomicBool,
-    /// The shard's copy was deleted, and it has no new file; see [`super::delete_copy`].
-    copy_deleted: AtomicBool,
     /// Whether a compaction is running.
     merging: Mutex<bool>,
     /// Signals the end of a compaction.
     compaction_ended: Condvar,
-    /// The shard's time range is over, so only late rows can arrive.
-    time_range_ended: AtomicBool,
-    /// The number of scheduler ticks for which the shard has been idle since its last fold. They
-    /// count only once its time range is over.
-    idle_ticks: AtomicU32,
-    /// A run was added since the last search for runs to merge.
-    has_new_run: AtomicBool,
-    /// The number of live runs that can be merged, as of the last write to the file.
-    mergeable_runs: AtomicUsize,
-    /// The size of the runs when they were last found to have few replaced rows, or their smallest
-    /// size since.
-    pub(crate) examined_bytes: AtomicU64,
     /// The number of times that the shard has received rows without the journal since the start.
     pub(crate) arrivals: AtomicU64,
-    /// Whether a sample has ever shown that the shard's rows are being overwritten.
-    pub(crate) is_overwritten: AtomicBool,
-    /// Whether pruning, the removal of overwritten rows from runs, has fallen behind the writes.
-    pub(crate) is_overdue: AtomicBool,
     /// The size of the stored data, as of the last write to the file.
     stored: Mutex<StoredSize>,
     /// The latest time of any run that was begun since the start.
@@ -116,12 +64,8 @@ pub(crate) struct ShardStateSlot {
     /// The errors of the last merge and the last dense pass, if they have produced an unreadable
     /// block.
     refusals: Mutex<[Option<String>; 2]>,
-    /// No compaction has begun since the start; see [`crate::damage::oversized`].
-    pub(crate) is_unreviewed: AtomicBool,
-    /// An oversized block was seen, and the next compaction must look for it.
-    pub(crate) has_oversized: AtomicBool,
     /// The hashes of the fresh series. They are used only while the limit on series is reached.
-    pub(crate) unfolded: Mutex<FreshHashes>,
+    fresh_hashes: Mutex<FreshHashes>,
     /// Grows with each batch, block and transaction that a fold or a compaction finishes.
     progress: AtomicU64,
 }
@@ -149,30 +93,16 @@ impl ShardStateSlot {
     pub(crate) fn new(id: ShardId, budget: Arc<MemtableBudget>) -> Self {
         Self {
             id,
+            health: ShardHealth::new(id),
+            backlog: CompactionBacklog::new(),
             fresh: Mutex::new(Memtable::new(budget)),
             waiting_threads: AtomicUsize::new(0),
             write_lock: Mutex::default(),
             next: Mutex::default(),
             read_fold: Arc::default(),
-            poison: Mutex::default(),
-            is_poisoned: AtomicBool::new(false),
-            damaged: AtomicBool::new(false),
-            damaged_blocks: AtomicBool::new(false),
-            suspect: AtomicBool::new(false),
-            loss_count: AtomicU64::new(0),
-            lacking: AtomicBool::new(false),
-            never_opened: AtomicBool::new(false),
-            copy_deleted: AtomicBool::new(false),
             merging: Mutex::default(),
             compaction_ended: Condvar::new(),
-            time_range_ended: AtomicBool::new(false),
-            idle_ticks: AtomicU32::new(0),
-            has_new_run: AtomicBool::new(true),
-            mergeable_runs: AtomicUsize::new(0),
-            examined_bytes: AtomicU64::new(0),
             arrivals: AtomicU64::new(0),
-            is_overwritten: AtomicBool::new(false),
-            is_overdue: AtomicBool::new(false),
             stored: Mutex::default(),
             latest_begun: AtomicI64::new(i64::MIN),
             verified_copy: Mutex::default(),
@@ -180,15 +110,28 @@ impl ShardStateSlot {
             unpurged: Mutex::default(),
             purge_failure: Mutex::default(),
             refusals: Mutex::default(),
-            is_unreviewed: AtomicBool::new(true),
-            has_oversized: AtomicBool::new(false),
-            unfolded: Mutex::default(),
+            fresh_hashes: Mutex::default(),
             progress: AtomicU64::new(0),
         }
     }
 
     pub(crate) fn fresh(&self) -> MutexGuard<'_, Memtable> {
         self.fresh.locked()
+    }
+
+    /// Updates and returns the hashes of the shard's fresh series.
+    pub(crate) fn fresh_hashes(&self) -> MutexGuard<'_, FreshHashes> {
+        let mut known = self.fresh_hashes.locked();
+        known.update(&self.fresh);
+        known
+    }
+
+    /// Frees the hashes after a fold, which has made them outdated. It does nothing if another
+    /// thread is using them.
+    pub(crate) fn forget_fresh_hashes(&self) {
+        if let Ok(mut known) = self.fresh_hashes.try_lock() {
+            *known = FreshHashes::default();
+        }
     }
 
     /// Takes the shard's write lock.
@@ -225,7 +168,7 @@ impl ShardStateSlot {
         if self.fresh().is_gone() {
             return Err(ShardError::Gone(self.id));
         }
-        self.poisoned().map_or(Ok(()), Err)
+        self.health.poisoned().map_or(Ok(()), Err)
     }
 
     /// Begins a compaction, or returns `None` if one is running. Folds continue meanwhile, because
@@ -267,157 +210,43 @@ impl ShardStateSlot {
         self.write_lock.locked()
     }
 
-    /// Poisons the shard, so that it takes no more writes. The first cause is kept.
-    pub(crate) fn set_poison(&self, cause: &str) -> ShardError {
-        let mut poison = self.poison.locked();
-        let cause = Arc::clone(poison.get_or_insert_with(|| cause.into()));
-        self.is_poisoned.store(true, Ordering::Release);
-        drop(poison);
-        tracing::error!(
-            shard = %self.id,
-            %cause,
-            "the shard accepts no writes, and no longer flushes data from memory to its file"
-        );
-        metrics::counter!("quorate_shard_poisoned_total").increment(1);
-        ShardError::Poisoned { shard: self.id, cause }
-    }
-
-    pub(crate) fn poisoned(&self) -> Option<ShardError> {
-        if !self.is_poisoned.load(Ordering::Acquire) {
-            return None;
-        }
-        let cause = self.poison.locked().clone()?;
-        Some(ShardError::Poisoned { shard: self.id, cause })
-    }
-
-    /// Records that the files are damaged. The shard counts as lacking from now on, so that no read
-    /// can see it empty right after its reset.
-    pub(crate) fn set_damaged(&self) {
-        self.set_lacking(true);
-        self.damaged.store(true, Ordering::Release);
-    }
-
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.damaged.load(Ordering::Acquire)
-    }
-
     /// Makes the shard usable again, after its damaged files were moved away.
     pub(crate) fn reset(&self) {
-        self.set_stored(StoredSize::default());
-        self.set_mergeable(0);
-        self.set_damaged_blocks(false);
-        *self.refusals() = Default::default();
-        self.damaged.store(false, Ordering::Release);
-        let mut poison = self.poison.locked();
-        *poison = None;
-        self.is_poisoned.store(false, Ordering::Release);
+        self.forget_files();
+        self.health.reset();
     }
 
     /// Records that the shard's copy is being deleted. It is empty and intact afterwards.
     pub(crate) fn set_forgotten(&self) {
-        self.reset();
-        self.set_read();
-        self.set_lacking(false);
-        self.loss_count.fetch_add(1, Ordering::AcqRel);
-        self.copy_deleted.store(true, Ordering::Release);
+        self.forget_files();
+        self.health.set_copy_deleted();
+    }
+
+    /// Clears what is known about the shard's files.
+    fn forget_files(&self) {
+        self.set_stored(StoredSize::default());
+        self.backlog.set_mergeable(0);
+        *self.refusals() = Default::default();
     }
 
     /// Whether the shard's copy was deleted, and the shard has received nothing since.
     pub(crate) fn is_vacant(&self) -> bool {
-        self.fresh().first().is_none() && self.copy_deleted.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn set_damaged_blocks(&self, found: bool) {
-        self.damaged_blocks.store(found, Ordering::Release);
-    }
-
-    pub(crate) fn has_damaged_blocks(&self) -> bool {
-        self.damaged_blocks.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn set_suspect(&self, suspect: bool) {
-        self.suspect.store(suspect, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_suspect(&self) -> bool {
-        self.suspect.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_lacking(&self, lacking: bool) {
-        self.lacking.store(lacking, Ordering::Release);
-        self.loss_count.fetch_add(lacking.into(), Ordering::AcqRel);
-    }
-
-    /// How often the shard has lost data. Work that sees this number change has seen an incomplete
-    /// shard.
-    pub(crate) fn losses(&self) -> u64 {
-        self.loss_count.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn is_lacking(&self) -> bool {
-        self.lacking.load(Ordering::Acquire)
-    }
-
-    /// Records that the shard's files could not be opened.
-    pub(crate) fn set_unread(&self) {
-        self.never_opened.store(true, Ordering::Release);
-    }
-
-    /// Records that the shard has been recovered after all.
-    pub(crate) fn set_read(&self) {
-        self.never_opened.store(false, Ordering::Release);
-    }
-
-    pub(crate) fn is_unread(&self) -> bool {
-        self.never_opened.load(Ordering::Acquire)
-    }
-
-    /// Records that a fold has added a run.
-    pub(crate) fn set_folded(&self) {
-        self.idle_ticks.store(0, Ordering::Relaxed);
-        self.set_unmerged();
-    }
-
-    pub(crate) fn set_unmerged(&self) {
-        self.has_new_run.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn set_over(&self) {
-        self.time_range_ended.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_over(&self) -> bool {
-        self.time_range_ended.load(Ordering::Relaxed)
-    }
-
-    /// Makes the shard wait for another idle period, after a dense pass could not finish.
-    pub(crate) fn restart_idle_count(&self) {
-        self.idle_ticks.store(0, Ordering::Relaxed);
+        self.fresh().first().is_none() && self.health.is_copy_deleted()
     }
 
     /// Counts a tick. Returns true once, when a shard whose time range is over has had no fold and
     /// no fresh data for `ticks` ticks. The shard is then a candidate for a dense pass.
     pub(crate) fn is_quiet(&self, ticks: u32) -> bool {
-        if !self.is_over() || self.fresh().first().is_some() {
+        if !self.backlog.is_over() || self.fresh().first().is_some() {
             return false;
         }
-        self.idle_ticks.fetch_add(1, Ordering::Relaxed) == ticks
+        self.backlog.count_idle_tick() == ticks
     }
 
     /// Whether the shard has stayed idle since [`Self::is_quiet`] returned true for the same
     /// `ticks`.
     pub(crate) fn stays_quiet(&self, ticks: u32) -> bool {
-        self.idle_ticks.load(Ordering::Relaxed) > ticks && self.fresh().first().is_none()
-    }
-
-    /// Whether the shard may have runs to merge.
-    pub(crate) fn is_unmerged(&self) -> bool {
-        self.has_new_run.load(Ordering::Relaxed)
-    }
-
-    /// Like [`Self::is_unmerged`], and clears the flag.
-    pub(crate) fn take_unmerged(&self) -> bool {
-        self.has_new_run.swap(false, Ordering::Relaxed)
+        self.backlog.idle_ticks() > ticks && self.fresh().first().is_none()
     }
 
     /// The size of the stored data.
@@ -432,7 +261,7 @@ impl ShardStateSlot {
 
     /// A time that no row exceeds, in any run that is live or being written.
     pub(crate) fn latest_possible(&self) -> i64 {
-        let is_unread = self.is_unread();
+        let is_unread = self.health.is_unread();
         let stored = self.stored();
 
         // If the latest stored time is unknown, a shard that may have runs may hold any time.
@@ -464,24 +293,17 @@ impl ShardStateSlot {
         self.refusals.locked()
     }
 
-    /// The number of live runs that can be merged.
-    pub(crate) fn mergeable(&self) -> usize {
-        self.mergeable_runs.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_mergeable(&self, runs: usize) {
-        self.mergeable_runs.store(runs, Ordering::Relaxed);
-    }
-
     pub(crate) fn set_stored(&self, stored: StoredSize) {
         *self.stored.locked() = stored;
         // The shard has a file again, which a purge may leave without runs.
-        self.copy_deleted.store(false, Ordering::Release);
+        self.health.set_has_file();
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicBool;
+
     use super::*;
 
     #[test]

@@ -134,7 +134,7 @@ fn a_crash_at_any_step_keeps_the_state_and_the_unfolded_writes() {
         store.keep_reserve();
         assert_eq!(store.found_applied(), Sequence(1), "step {at}");
         assert_eq!(store.highest_version(), Version(1));
-        assert!(!store.inner.slot(SHARD).unwrap().is_lacking());
+        assert!(!store.inner.slot(SHARD).unwrap().health.is_lacking());
         journal.replay(&store, Sequence(0));
         assert_content(&scan(&store, SHARD), &later);
         purge(&store, SHARD).unwrap();

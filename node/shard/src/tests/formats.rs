@@ -19,8 +19,7 @@ use crate::{
     Config, DigestFilter, ScanFilter, SeriesRows, ShardError, ShardStore,
     executor::Executor,
     fault::Fault,
-    format::{block::version_page, checksum::TableId, run::BlockKey},
-    store::handle::ShardTables,
+    format::{block::version_page, checksum::TableId, run::BlockKey, tables::ShardTables},
 };
 
 fn noise(seed: i64, below: u64) -> i64 {

@@ -19,10 +19,7 @@ use quorate_protocol::{
 };
 
 use super::support::*;
-use crate::{
-    Config, DigestFilter, ShardStore,
-    store::{idle::close_unused, limits::OpenShardLimits},
-};
+use crate::{Config, DigestFilter, ShardStore, idle::close_unused, store::limits::OpenShardLimits};
 
 const ALWAYS: Range<i64> = i64::MIN..i64::MAX;
 

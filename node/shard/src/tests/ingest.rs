@@ -300,9 +300,9 @@ fn what_a_shard_cannot_take_in_is_refused_by_its_reason() {
     // A shard that could not be read at the start is recovered first.
     let slot = store.inner.slot(SHARD).unwrap();
     settle(&store, SHARD).unwrap();
-    slot.set_unread();
+    slot.health.set_unread();
     now(store.ingest(SHARD, rows())).unwrap();
-    assert!(!slot.is_unread());
+    assert!(!slot.health.is_unread());
     now(store.drop_shard(SHARD)).unwrap();
     let gone = store.ingest_now(SHARD, rows());
     assert!(matches!(gone, Err(ShardError::Gone(SHARD))));

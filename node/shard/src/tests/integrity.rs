@@ -16,9 +16,12 @@ use super::{
 use crate::{
     Config, EnvError, Listing, ScanFilter, Selecting, ShardError, ShardStore, TagFilter, TagTest,
     TimeSlice,
-    format::{checksum, run::BlockKey},
+    format::{
+        checksum,
+        run::BlockKey,
+        tables::{ShardEnv, ShardTables, TABLE_NAMES},
+    },
     lmdb::{EnvLimits, Environment},
-    store::handle::{ShardEnv, ShardTables, TABLE_NAMES},
     verify_dir,
 };
 

@@ -94,7 +94,7 @@ fn the_latest_time_counts_what_is_fresh_and_what_is_stored() {
     let store = open(Config::default(), dir.path());
     journal.replay(&store, Sequence(0));
     assert_eq!(latest(&store), Ok(Some(9)), "after a restart");
-    store.inner.slot(SHARD).unwrap().set_poison("test");
+    store.inner.slot(SHARD).unwrap().health.set_poison("test");
     assert!(latest(&store).is_err(), "nobody can tell");
 }
 
@@ -103,7 +103,7 @@ fn fresh_bytes_are_bounded_and_come_back_with_the_fold() {
     let dir = scratch();
     let one = batch(SHARD, 1, &[cell(1, 1, 0, 1)]);
     let index_bytes = quorate_protocol::batch::BlockIndex::BYTES_PER_BLOCK;
-    let bytes = (one.bytes().len() + index_bytes) as u64 + crate::write::fresh::ENTRY_BYTES;
+    let bytes = (one.bytes().len() + index_bytes) as u64 + crate::memtable::ENTRY_BYTES;
     let config = Config { fresh_bytes: 2 * bytes + 10, busy_retry_ms: 33, ..Config::default() };
     let store = open(config, dir.path());
     let mut journal = Journal::default();
@@ -140,7 +140,7 @@ async fn a_live_write_waits_for_room_as_long_as_it_may() {
     });
     assert!(waiting.is_ok());
     assert!(begun.elapsed() < Duration::from_millis(1_100));
-    store.inner.slot_or_new(SHARD).unwrap().set_poison("test");
+    store.inner.slot_or_new(SHARD).unwrap().health.set_poison("test");
     assert_eq!(store.admit_live(SHARD, 10).await.unwrap_err(), AdmitError::Poisoned(SHARD));
 }
 

@@ -18,9 +18,10 @@ use crate::{
     format::{
         run::{self, BlockKey},
         state::SortedRun,
+        tables::ShardTables,
     },
-    store::{handle::ShardTables, slot::ShardStateSlot},
-    write::fresh::MemtableBudget,
+    memtable::MemtableBudget,
+    store::{backlog, slot::ShardStateSlot},
 };
 
 const PARTS: i64 = 8;
@@ -146,8 +147,8 @@ fn overwritten_values_are_removed_whatever_rows_and_blocks_they_are_in() {
 #[test]
 fn with_the_default_limits_pruning_is_overdue_after_two_mebibytes() {
     let slot = ShardStateSlot::new(SHARD, MemtableBudget::new(1));
-    slot.is_overwritten.store(true, Ordering::Relaxed);
-    slot.examined_bytes.store(1 << 20, Ordering::Relaxed);
+    slot.backlog.is_overwritten.store(true, Ordering::Relaxed);
+    slot.backlog.examined_bytes.store(1 << 20, Ordering::Relaxed);
     let delivery = |id| SortedRun {
         id,
         damaged: false,
@@ -161,8 +162,8 @@ fn with_the_default_limits_pruning_is_overdue_after_two_mebibytes() {
     };
 
     let runs = [1, 2, 3].map(delivery);
-    assert!(!prune::is_overdue(&Config::default(), &slot, &runs[..2]));
-    assert!(prune::is_overdue(&Config::default(), &slot, &runs));
+    assert!(!backlog::is_overdue(&Config::default(), &slot, &runs[..2]));
+    assert!(backlog::is_overdue(&Config::default(), &slot, &runs));
 }
 
 #[test]
@@ -193,7 +194,7 @@ fn overdue_pruning_never_stops_folds_and_needs_proof_of_overwrites() {
     for at in 0..2 {
         write(&store, &mut journal, &part(2, at * ROWS..(at + 1) * ROWS, 0));
     }
-    let is_overdue = || store.inner.slot(SHARD).unwrap().is_overdue.load(Ordering::Relaxed);
+    let is_overdue = || store.inner.slot(SHARD).unwrap().backlog.is_overdue.load(Ordering::Relaxed);
     // The second round overwrites for the first time. Its folds find that out, although no merge
     // runs meanwhile.
     for (first_series, folds, is_proved) in [(7, 2, false), (2, 12, true), (2, 2, true)] {

@@ -15,7 +15,7 @@ use quorate_protocol::id::{ShardId, Version};
 use super::support::*;
 use crate::{
     Config, EnvError, ScanError, ScanFilter, ShardError, ShardStore, fault::Step,
-    store::handle::ShardTables,
+    format::tables::ShardTables,
 };
 
 fn rewritten(round: i64) -> Vec<Cell> {

@@ -241,10 +241,10 @@ fn a_merge_rests_unless_folds_will_wait_for_it() {
     let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
     let pause = merge::pause(&config, Executor::Thread);
     let job = WriteJob { pause, ..WriteJob::new(&store.inner, &slot, &shard) };
-    slot.set_mergeable(4);
+    slot.backlog.set_mergeable(4);
     assert_eq!(job.pause(), 70);
     // The pause ends as soon as merges fall behind, even during a merge.
-    slot.set_mergeable(5);
+    slot.backlog.set_mergeable(5);
     assert_eq!(job.pause(), 0);
     // Simulated time stands still while a thread sleeps.
     assert_eq!(merge::pause(&config, Executor::Inline), 0);

@@ -12,8 +12,13 @@ use std::{fs, io::Write, sync::Arc};
 use bytes::Buf;
 use quorate_protocol::{boxed, id::ShardId};
 
-use super::{PAGE_BYTES, Verification, VerifyPhase, VerifyReport, runs::RunsCheck};
-use crate::{ShardStore, error::ShardError, format::run::BlockKey};
+use super::Verification;
+use crate::{
+    ShardStore,
+    check::{PAGE_BYTES, VerifyPhase, report::VerifyReport, runs::RunsCheck},
+    error::ShardError,
+    format::run::BlockKey,
+};
 
 /// The name of the progress file, in the directory of the shards' marker files.
 const PROGRESS_FILE: &str = "verification";

@@ -10,18 +10,14 @@ use std::time::Duration;
 use quorate_protocol::{boxed, id::ShardId};
 use tokio::time::Instant;
 
-use super::{ProblemKind, VerifyReport};
-use crate::{ShardStore, error::ShardError, format::summary::FileStamp};
+use crate::{
+    ShardStore,
+    check::report::{ProblemKind, VerifiedCopy, VerifyReport},
+    error::ShardError,
+    format::summary::FileStamp,
+};
 
 const PROOF_LIFETIME: Duration = Duration::from_secs(30);
-
-/// A good report, the state of the file that was verified, and when the verification ended.
-#[derive(Debug)]
-pub(crate) struct VerifiedCopy {
-    report: VerifyReport,
-    stamp: FileStamp,
-    ended: Instant,
-}
 
 impl ShardStore {
     /// Verifies a shard at the request of another node, unless a recent result is known. A shard
@@ -32,9 +28,9 @@ impl ShardStore {
     #[boxed]
     pub async fn prove(&self, shard: ShardId) -> Result<VerifyReport, ShardError> {
         let Some(slot) = self.inner.slot(shard) else { return Ok(VerifyReport::default()) };
-        slot.poisoned().map_or(Ok(()), Err)?;
+        slot.health.poisoned().map_or(Ok(()), Err)?;
 
-        if slot.has_damaged_blocks() {
+        if slot.health.has_damaged_blocks() {
             let mut report = VerifyReport::default();
             report.problem(ProblemKind::Block, || {
                 "it has damaged blocks that are not repaired yet".into()

@@ -7,10 +7,14 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    Config, ScanFilter,
-    format::{checksum::TableId, run::BlockKey, state::StateRecord},
+    Config, MAX_PROBLEMS, ScanFilter,
+    format::{
+        checksum::TableId,
+        run::BlockKey,
+        state::{self, StateRecord},
+        tables::ShardTables,
+    },
     lmdb::{self, Environment, Table},
-    store::handle::ShardTables,
     tests::naive::{self, Cell, Event, SHARD, cells, event, once, small_blocks, tiny},
 };
 

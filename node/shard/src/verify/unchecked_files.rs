@@ -19,7 +19,9 @@ impl ShardStore {
         let is_unverified = |slot: &&Arc<ShardStateSlot>| {
             let stored = slot.stored();
             let is_old = stored.runs > 0 && !stored.has_checksum;
-            (is_old || slot.is_suspect()) && slot.poisoned().is_none() && !slot.has_damaged_blocks()
+            (is_old || slot.health.is_suspect())
+                && slot.health.poisoned().is_none()
+                && !slot.health.has_damaged_blocks()
         };
         self.inner.slots_snapshot().iter().filter(is_unverified).map(|slot| slot.id).collect()
     }
@@ -46,7 +48,7 @@ impl ShardStore {
                 break report;
             }
         };
-        slot.set_suspect(false);
+        slot.health.set_suspect(false);
         if !report.is_good() || slot.stored().has_checksum {
             return Ok(());
         }

@@ -20,8 +20,8 @@ use crate::{
     format::{
         index::NewPostings,
         series::{self, NewSeries, SeriesId, SeriesLookup},
+        tables::ShardTables,
     },
-    store::handle::ShardTables,
 };
 
 /// The number of series that one read transaction looks up. This takes some milliseconds.

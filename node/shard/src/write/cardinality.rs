@@ -6,17 +6,12 @@
 //! series, writes skip this module. At the limit, every batch is decoded and each of its series is
 //! looked up.
 
-use std::{
-    collections::HashSet,
-    hash::{BuildHasherDefault, DefaultHasher},
-    sync::{Arc, MutexGuard},
-};
+use std::{collections::HashSet, sync::Arc};
 
-use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::{DecodeError, EncodedBatch},
     boxed,
-    id::{Sequence, ShardId},
+    id::ShardId,
 };
 
 use super::assign_ids::LOOKUPS_PER_TXN;
@@ -24,7 +19,6 @@ use crate::{
     ShardStore, StoreState,
     error::ShardError,
     format::series::{self, SeriesLookup},
-    store::slot::ShardStateSlot,
 };
 
 /// Why the store could not find out whether a batch adds new series.
@@ -37,26 +31,6 @@ pub enum LookupError {
     /// The shard cannot be read.
     #[error(transparent)]
     Shard(#[from] ShardError),
-}
-
-/// The hashes of the series in a shard's fresh batches, for the records after `applied` up to
-/// `through`. Two keys with the same hash count as one series, so a collision lets the shard exceed
-/// the limit by one.
-#[derive(Debug, Default)]
-pub(crate) struct FreshHashes {
-    applied: Sequence,
-    through: Sequence,
-    hashes: HashSet<u64, BuildHasherDefault<DefaultHasher>>,
-}
-
-impl ShardStateSlot {
-    /// Frees the hashes after a fold, which has made them outdated. It does nothing if another
-    /// thread is using them.
-    pub(super) fn forget_fresh_hashes(&self) {
-        if let Ok(mut known) = self.unfolded.try_lock() {
-            *known = FreshHashes::default();
-        }
-    }
 }
 
 impl ShardStore {
@@ -105,8 +79,8 @@ impl StoreState {
         let Some(slot) = self.slot(shard) else { return Ok(()) };
         // Look at fresh series before stored ones, so that a fold in between cannot hide a series.
         {
-            let fresh = unfolded(&slot);
-            series.retain(|series| !fresh.hashes.contains(&series.hash));
+            let fresh = slot.fresh_hashes();
+            series.retain(|series| !fresh.contains(series.hash));
         }
         let Some(shard) = self.open.pin(slot.id)? else { return Ok(()) };
         series.sort_unstable_by_key(|series| series.hash);
@@ -118,25 +92,4 @@ impl StoreState {
         series.retain(|series| series.id == 0);
         Ok(())
     }
-}
-
-/// Updates and returns the hashes of the shard's fresh series. After a fold they are collected
-/// again from the start.
-fn unfolded(slot: &ShardStateSlot) -> MutexGuard<'_, FreshHashes> {
-    let mut known = slot.unfolded.locked();
-    let entries = {
-        let fresh = slot.fresh();
-        if fresh.applied() != known.applied {
-            *known = FreshHashes { applied: fresh.applied(), ..FreshHashes::default() };
-        }
-        fresh.behind(known.through)
-    };
-    for entry in entries {
-        known.through = entry.sequence;
-        // An invalid batch will go into quarantine, so it adds no series.
-        let Ok(batch) = entry.batch.decode() else { continue };
-        let series = batch.measurements.iter().flat_map(|measurement| &measurement.series);
-        known.hashes.extend(series.map(|series| series.hash));
-    }
-    known
 }

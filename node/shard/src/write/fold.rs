@@ -16,22 +16,20 @@ use quorate_protocol::{batch::EncodedBatch, id::Sequence};
 
 use super::{
     fragments::BatchFragments,
-    fresh::FreshBatch,
     identify::SeriesIdResolver,
     memory::CELL_BYTES,
     publish::{begin_run, make_live},
-    series_cache::SeriesCache,
     sort_by_series::{self, RowsWithSeriesIds, UnsortedRows},
 };
 use crate::{
     StoreState,
     build::{threads, work::WriteJob},
-    damage::quarantine,
     error::ShardError,
     fault::Step,
-    format::state::StateRecord,
+    format::{quarantine, state::StateRecord},
     losses::Owner,
-    store::{handle::OpenShard, slot::ShardStateSlot},
+    memtable::FreshBatch,
+    store::{handle::OpenShard, series_cache::SeriesCache, slot::ShardStateSlot},
 };
 
 /// Writes the shard's oldest in-memory batches to its file as a run. Returns whether there was

@@ -25,8 +25,10 @@ use quorate_protocol::{
     hash::series_hash,
 };
 
-use super::series_cache::{KeyFingerprint, SeriesCache};
-use crate::format::series::SeriesId;
+use crate::{
+    format::series::SeriesId,
+    store::series_cache::{KeyFingerprint, SeriesCache},
+};
 
 /// Names from this value on are temporary numbers, not ids.
 const FIRST_TEMPORARY: u64 = 1 << 63;

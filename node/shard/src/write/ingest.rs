@@ -17,13 +17,9 @@ use super::{
     sort_by_series::UnsortedRows,
 };
 use crate::{
-    SeriesRows, ShardStore, StoreState, build::work::WriteJob, error::ShardError, fault::Step,
+    ShardStore, StoreState, build::work::WriteJob, config::MAX_INGEST_BYTES, error::ShardError,
+    fault::Step, request::SeriesRows,
 };
-
-/// The maximum size of one ingest, as [`SeriesRows::ingest_bytes`] counts it. With less, runs would
-/// be small and merged more often. With more, an ingest would take more memory than a fold with the
-/// default settings, and would delay the shard's folds for longer.
-pub const MAX_INGEST_BYTES: usize = 32 << 20;
 
 /// The memory that a series takes in addition to its rows, for the bookkeeping of the sort.
 const SERIES_BYTES: usize = 256;
@@ -69,7 +65,7 @@ impl ShardStore {
     #[must_use]
     pub fn has_room(&self, shard: ShardId) -> bool {
         let slot = self.inner.slot(shard);
-        slot.is_none_or(|slot| slot.mergeable() < self.inner.config.max_runs)
+        slot.is_none_or(|slot| slot.backlog.mergeable() < self.inner.config.max_runs)
     }
 }
 
@@ -91,7 +87,7 @@ impl StoreState {
 
         // Folds have the same limit. Without it merges could fall behind for ever, and reads would
         // get ever slower.
-        if slot.mergeable() >= self.config.max_runs {
+        if slot.backlog.mergeable() >= self.config.max_runs {
             self.work_wanted.notify_one();
             return Err(ShardError::TooManyRuns(shard));
         }

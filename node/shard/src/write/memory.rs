@@ -8,7 +8,7 @@ use std::sync::{Condvar, Mutex};
 
 use quorate_memory::{MutexExt, ignore_poison};
 
-use crate::Config;
+use crate::config::Config;
 
 /// The memory that a fold may count for each of [`Config::fold_cells`].
 pub(super) const CELL_BYTES: u64 = 16;

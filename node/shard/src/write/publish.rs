@@ -10,9 +10,7 @@ use std::{io, sync::MutexGuard};
 
 use quorate_protocol::id::{Sequence, Version};
 
-use super::{
-    assign_ids, identify::UnknownSeries, series_cache::SeriesCache, sort_by_series::UnsortedRows,
-};
+use super::{assign_ids, identify::UnknownSeries, sort_by_series::UnsortedRows};
 use crate::{
     build::{
         assemble::{RowGroupAssembler, RowGroupLimits},
@@ -23,6 +21,7 @@ use crate::{
     error::ShardError,
     fault::Step,
     format::{directory, markers, series::SeriesId, state},
+    store::series_cache::SeriesCache,
 };
 
 /// Begins a run: deletes the garbage of earlier work, and locks the cache of series ids.

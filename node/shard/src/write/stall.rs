@@ -14,10 +14,10 @@ use std::{
 use quorate_memory::MutexExt;
 use quorate_protocol::id::ShardId;
 
-use super::fresh::share;
 use crate::{
     ShardStore, StoreState,
     error::{AdmitError, ShardError},
+    memtable::share,
 };
 
 /// Why a shard cannot be folded.
@@ -109,7 +109,7 @@ impl StoreState {
     fn stalled(&self) -> Vec<(Stall, u64)> {
         let stalls: Vec<Stall> = self.stalls.0.locked().values().cloned().collect();
         let with_bytes = |stall: Stall| {
-            let slot = self.slot(stall.shard).filter(|slot| slot.poisoned().is_none())?;
+            let slot = self.slot(stall.shard).filter(|slot| slot.health.poisoned().is_none())?;
             let bytes = slot.fresh().memory();
             Some((stall, bytes))
         };

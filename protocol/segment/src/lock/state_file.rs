@@ -1,9 +1,9 @@
-//! Ensures that only one process uses a state file, such as that of a load. Unlike a plain [`Lock`],
-//! it leaves no file behind.
+//! Ensures that only one process uses a state file, such as that of a load. Unlike a plain
+//! [`Lock`], it leaves no file behind.
 //!
 //! Invariants: a lock counts only if the locked file is still the one at the path. So a file that
-//! its holder has removed neither blocks nor admits another process. The operating system releases the
-//! lock when the process ends.
+//! its holder has removed neither blocks nor admits another process. The operating system releases
+//! the lock when the process ends.
 
 use std::{
     fs::File,

@@ -14,10 +14,10 @@ use quorate_protocol::{
 use super::*;
 use crate::{
     format::block::{self, BlockScratch, BlockView, EncodeOptions, EncodingDensity},
+    store::series_cache::SeriesCache,
     tests::support::{Cell, Content, SHARD, add_batch, add_rows, batch, cell},
     write::{
         identify::SeriesIdResolver,
-        series_cache::SeriesCache,
         sort_by_series::{self, UnsortedRows},
     },
 };

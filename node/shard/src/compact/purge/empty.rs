@@ -49,7 +49,7 @@ pub(super) fn write<'a>(
 fn fill(source: WriteJob<'_>, draft: OpenShard, state: &StateRecord) -> Result<(), ShardError> {
     let last_series = next_series(source.shard)?.saturating_sub(1);
     let record = state.encode();
-    let job = WriteJob { draft: true, ..WriteJob::new(source.store, source.slot, &draft) };
+    let job = WriteJob::new(source.store, source.slot, &draft);
     job.commit(Step::Commit, |txn, tables| {
         series::take_ids(txn, tables, last_series)?;
         tables.state.put(txn, state::KEY, &record)

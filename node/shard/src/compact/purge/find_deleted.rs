@@ -149,7 +149,7 @@ impl<'a> DeletionFilter<'a> {
             for key in self.candidate_blocks(&block_keys(shard, run)?) {
                 self.job.check_cancelled()?;
                 self.job.yield_cpu();
-                self.job.store.merge_small_runs_first(&self.job, runs);
+                self.job.store.merge_small_runs_first(&self.job);
 
                 let block = read_block(shard, key)?;
                 let view = parse(&block, versions.as_ref())?;

@@ -209,9 +209,7 @@ fn add_rest(
     // transaction, so the same is done here for each block.
     job.check_cancelled()?;
     job.yield_cpu();
-    if let Some(busy) = job.long {
-        job.store.merge_small_runs_first(&job, busy);
-    }
+    job.store.merge_small_runs_first(&job);
     Ok(())
 }
 

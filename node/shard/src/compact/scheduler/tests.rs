@@ -9,11 +9,8 @@ use quorate_protocol::{
 
 use super::*;
 use crate::{
-    Config, ScanFilter, ShardStore,
-    fault::Step,
-    healing,
-    read::{list::Listing, time_slice::TimeSlice},
-    tests::support::*,
+    Config, ScanFilter, ShardStore, fault::Step, healing, read::list::Listing,
+    request::time_slice::TimeSlice, tests::support::*,
 };
 
 fn pool(store: &ShardStore, idle: u32) -> CompactionPool {
@@ -39,7 +36,7 @@ fn merges_continue_beside_a_dense_pass() {
     for shard in [1, 2].map(ShardId) {
         write(shard);
         store.set_over(shard);
-        store.inner.slot(shard).unwrap().take_unmerged();
+        store.inner.slot(shard).unwrap().backlog.take_unmerged();
     }
     pool.tick();
     assert!(matches!(pool.next(), Some(ShardJob::Dense(_))));
@@ -106,7 +103,7 @@ fn shards_that_are_quiet_wait_for_their_dense_passes_however_long_others_take() 
     for shard in shards {
         write(shard, 1);
         store.set_over(shard);
-        store.inner.slot(shard).unwrap().take_unmerged();
+        store.inner.slot(shard).unwrap().backlog.take_unmerged();
     }
     // Each shard is idle at the second tick. The other ticks stand for the time that the first pass
     // takes.
@@ -114,7 +111,7 @@ fn shards_that_are_quiet_wait_for_their_dense_passes_however_long_others_take() 
         pool.tick();
     }
     write(ShardId(2), 2);
-    store.inner.slot(ShardId(2)).unwrap().take_unmerged();
+    store.inner.slot(ShardId(2)).unwrap().backlog.take_unmerged();
 
     let next = || match pool.next() {
         Some(ShardJob::Dense(slot)) => Some(slot.id),
@@ -180,7 +177,7 @@ async fn a_rest_holds_up_no_other_shard_and_ends_by_itself() {
     }
     let pause = FoldPause { until: Instant::now() + Duration::from_secs(1), is_for_claim: false };
     pool.schedule.locked().resting_folds.insert(ShardId(1), pause);
-    store.inner.slot(ShardId(1)).unwrap().is_overdue.store(true, Ordering::Relaxed);
+    store.inner.slot(ShardId(1)).unwrap().backlog.is_overdue.store(true, Ordering::Relaxed);
     store.inner.work_wanted.notify_one();
     let folded = || shards.map(|id| store.inner.slot(id).unwrap().fresh().first().is_none());
     tokio::spawn(work(pool));
@@ -196,14 +193,14 @@ fn a_rest_for_pruning_ends_when_that_has_caught_up() {
     let store = open(Config { fold_bytes: 1, ..tiny() }, dir.path());
     Journal::default().append(&store, SHARD, batch(SHARD, 1, &[cell(1, 1, 0, 1)]));
     let slot = store.inner.slot(SHARD).unwrap();
-    slot.take_unmerged();
+    slot.backlog.take_unmerged();
     let pool = pool(&store, 0);
     let until = Instant::now() + Duration::from_secs(3600);
     pool.schedule.locked().resting_folds.insert(SHARD, FoldPause { until, is_for_claim: false });
 
-    slot.is_overdue.store(true, Ordering::Relaxed);
+    slot.backlog.is_overdue.store(true, Ordering::Relaxed);
     assert!(pool.next().is_none());
-    slot.is_overdue.store(false, Ordering::Relaxed);
+    slot.backlog.is_overdue.store(false, Ordering::Relaxed);
     assert!(matches!(pool.next(), Some(ShardJob::Fold(_))));
 }
 
@@ -235,7 +232,7 @@ fn no_fold_waits_for_a_dense_pass_to_give_up() {
     journal.append(&store, SHARD, batch(SHARD, 1, &[cell(1, 1, 0, 1)]));
     fold(&store, SHARD).unwrap();
     store.set_over(SHARD);
-    store.inner.slot(SHARD).unwrap().take_unmerged();
+    store.inner.slot(SHARD).unwrap().backlog.take_unmerged();
     pool.tick();
     assert!(matches!(pool.next(), Some(ShardJob::Dense(_))));
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: no new block, and no block of a received file, exceeds them. Release 0.1.5 could
 //! store too many cells in a block of one series. Such an *oversized* block is read until
-//! [`crate::damage::oversized`] or a compaction has rewritten it.
+//! [`crate::compact::oversized`] or a compaction has rewritten it.
 
 use quorate_protocol::schema::MAX_FIELDS;
 

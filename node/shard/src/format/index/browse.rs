@@ -13,9 +13,9 @@ use crate::{
     format::{
         packed::AllEntries,
         series::{self, SeriesId},
+        tables::ShardTables,
     },
     lmdb::Table,
-    store::handle::ShardTables,
 };
 
 /// The number of chunks that one read transaction visits. This takes some milliseconds.

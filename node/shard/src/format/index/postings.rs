@@ -22,9 +22,9 @@ use crate::{
     format::{
         checksum::{TableChecksum, TableId},
         series::SeriesId,
+        tables::ShardTables,
     },
     lmdb::Table,
-    store::handle::ShardTables,
 };
 
 /// The approximate bytes that a posting list adds to a transaction, in addition to its prefix.

@@ -19,9 +19,9 @@ use crate::{
     format::{
         checksum::{TableChecksum, TableId},
         packed::{FIRST_PLAIN, PREFIX, PackedEntries, is_page},
+        tables::ShardTables,
     },
     lmdb::{Entries, Table, prefetch_after},
-    store::handle::ShardTables,
 };
 
 /// The maximum length of the order-preserving encoding of a key. With the id, it stays below LMDB's

@@ -6,8 +6,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::*;
 use crate::{
+    format::tables::{ShardEnv, TABLE_NAMES},
     lmdb::{EnvError, EnvLimits, Environment, Table},
-    store::handle::{ShardEnv, TABLE_NAMES},
 };
 
 fn key() -> impl Strategy<Value = Vec<u8>> {

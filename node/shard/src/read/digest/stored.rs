@@ -231,7 +231,7 @@ impl StoreState {
     /// errors too: the scan that follows meets them again and reports them.
     fn plan_stored(&self, shard: ShardId, filter: &DigestFilter) -> Option<DigestPlan> {
         let slot = self.slot(shard)?;
-        if slot.poisoned().is_some() || self.losses.suspicion(shard).is_some() {
+        if slot.health.poisoned().is_some() || self.losses.suspicion(shard).is_some() {
             return None;
         }
 

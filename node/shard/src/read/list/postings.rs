@@ -18,11 +18,8 @@ use crate::{
         index::browse::{BrowseStep, IndexBrowser, PostingChunk},
         series,
     },
-    read::{
-        access::ShardSnapshot,
-        scope::{ScanScope, is_among},
-        walk::SeriesWalk,
-    },
+    read::{access::ShardSnapshot, walk::SeriesWalk},
+    request::scope::{ScanScope, is_among},
 };
 
 /// The bytes that get a backslash before them in a tag, ascending. All of them sort before the

@@ -9,11 +9,13 @@
 use bytes::Bytes;
 use quorate_protocol::id::Sequence;
 
-use crate::read::{
-    access::Access,
-    paged::StepOutput,
-    scanner::{ScanConsumer, ScanPiece, ShardScanner},
-    scope::ScanScope,
+use crate::{
+    read::{
+        access::Access,
+        paged::StepOutput,
+        scanner::{ScanConsumer, ScanPiece, ShardScanner},
+    },
+    request::scope::ScanScope,
 };
 
 /// Collects the keys of the series that have a value.

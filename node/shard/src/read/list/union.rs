@@ -33,8 +33,8 @@ use crate::{
         concurrent::ConcurrentShards,
         memory::{CACHE_BYTES, Lease},
         paged::{PagedRead, ResultPage, StepOutput, SteppedRead},
-        time_slice::TimeSlice,
     },
+    request::time_slice::TimeSlice,
     store::outline::StoredOutline,
 };
 

@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 
 use super::sets::{DistinctCounters, SetId};
-use crate::Unpurged;
+use crate::deletions::Unpurged;
 
 /// The most tag keys that are counted for one measurement. A measurement with many accidental keys
 /// thus cannot use up the memory for the tags of other measurements.

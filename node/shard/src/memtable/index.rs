@@ -4,7 +4,7 @@
 //!
 //! Writes never touch the index. The first read that needs a batch adds it, and the first read that
 //! needs a column decodes it. A fold removes its batches. Reads of few series
-//! [search](super::fresh_search) large batches instead.
+//! [search](crate::read::fresh_search) large batches instead.
 //!
 //! Invariants: the index is a cache, so a read returns the same with and without it. Everything in
 //! it is charged to one memory budget of the node, for as long as the index or a read holds it. A
@@ -28,8 +28,8 @@ use quorate_protocol::{
 };
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::{access::Access, fresh_pieces::FreshPieceList, scope::ScanScope};
-use crate::write::fresh::FreshBatch;
+use super::{FreshBatch, pieces::FreshPieceList};
+use crate::request::{scope::ScanScope, time_slice::TimeSlice};
 
 /// The approximate memory of a series in the index, without its key.
 const SERIES_BYTES: usize = 360;
@@ -44,20 +44,20 @@ const ROUND_GROWTH: usize = 4;
 
 /// A range of series, in the order of their keys, that a read takes from the index at once.
 #[derive(Clone, Debug)]
-pub(super) struct SeriesKeyRange {
+pub(crate) struct SeriesKeyRange {
     /// The round has the series after this key.
-    pub(super) after: Option<Bytes>,
+    pub(crate) after: Option<Bytes>,
     /// The maximum number of series that are tested.
-    pub(super) limit: usize,
+    pub(crate) limit: usize,
 }
 
 impl SeriesKeyRange {
-    pub(super) fn first(scope: &ScanScope) -> Self {
+    pub(crate) fn first(scope: &ScanScope) -> Self {
         Self { after: scope.after.clone(), limit: FIRST_ROUND_SERIES }
     }
 
     /// The same round, but no larger than a first round, which needs no spare memory.
-    pub(super) fn small(self) -> Self {
+    pub(crate) fn small(self) -> Self {
         Self { limit: self.limit.min(FIRST_ROUND_SERIES), ..self }
     }
 }
@@ -70,9 +70,9 @@ fn charge(budget: &Counter, bytes: usize) -> Option<Share> {
 
 /// A decoded value that reads may share, with its size and its charge to the index's memory budget.
 #[derive(Debug)]
-pub(super) struct ChargedValue<T> {
+pub(crate) struct ChargedValue<T> {
     value: T,
-    pub(super) bytes: usize,
+    pub(crate) bytes: usize,
     /// `None` if the value is not charged to the budget, and so counts for the read that holds it.
     charge: Option<Share>,
 }
@@ -85,14 +85,14 @@ impl<T> ChargedValue<T> {
 }
 
 impl ChargedValue<Vec<i64>> {
-    pub(super) fn times(times: Vec<i64>, budget: Option<&Counter>) -> Arc<Self> {
+    pub(crate) fn times(times: Vec<i64>, budget: Option<&Counter>) -> Arc<Self> {
         let bytes = size_of_val(&times[..]);
         Self::new(times, bytes, budget)
     }
 }
 
 impl ChargedValue<Column> {
-    pub(super) fn column(column: Column, budget: Option<&Counter>) -> Arc<Self> {
+    pub(crate) fn column(column: Column, budget: Option<&Counter>) -> Arc<Self> {
         // Strings point into their batch, so only their slots take memory.
         let slot = if matches!(column.values, Values::String(_)) { size_of::<Bytes>() } else { 8 };
         // A batch of one wide row has hundreds of columns, which are far larger than their values.
@@ -111,9 +111,9 @@ impl<T> Deref for ChargedValue<T> {
 
 /// The rows that one batch has of one measurement, in the index.
 #[derive(Debug)]
-pub(super) struct IndexedBatch {
-    pub(super) entry: Arc<FreshBatch>,
-    pub(super) times: Arc<ChargedValue<Vec<i64>>>,
+pub(crate) struct IndexedBatch {
+    pub(crate) entry: Arc<FreshBatch>,
+    pub(crate) times: Arc<ChargedValue<Vec<i64>>>,
     measurement: Arc<EncodedMeasurement>,
     /// The columns, each decoded by the first read that needs it.
     columns: Box<[OnceLock<Arc<ChargedValue<Column>>>]>,
@@ -125,7 +125,7 @@ pub(super) struct IndexedBatch {
 impl IndexedBatch {
     /// The wanted columns, each of which is decoded only once. Returns `None` if they do not fit
     /// into the budget.
-    pub(super) fn columns(
+    pub(crate) fn columns(
         &self,
         scope: &ScanScope,
         budget: &Counter,
@@ -146,25 +146,35 @@ impl IndexedBatch {
 
 /// A series with fresh rows.
 #[derive(Clone, Debug)]
-pub(super) struct IndexedSeries {
-    pub(super) hash: u64,
-    pub(super) key: Bytes,
+pub(crate) struct IndexedSeries {
+    pub(crate) hash: u64,
+    pub(crate) key: Bytes,
     /// The list is copied if it has to grow while a read holds it.
-    pub(super) pieces: Arc<FreshPieceList>,
+    pub(crate) pieces: Arc<FreshPieceList>,
 }
 
 /// The result of a lookup in the index.
 #[derive(Default)]
-pub(super) struct IndexMatches {
+pub(crate) struct IndexMatches {
     /// The wanted series, ascending by key. They may also have pieces in batches that the read does
     /// not want.
-    pub(super) series: Vec<IndexedSeries>,
+    pub(crate) series: Vec<IndexedSeries>,
     /// The indexed batches that the read wants, at the numbers by which pieces refer to them.
-    pub(super) batches: Vec<Option<Arc<IndexedBatch>>>,
+    pub(crate) batches: Vec<Option<Arc<IndexedBatch>>>,
     /// The batches that do not fit into the index.
-    pub(super) others: Vec<Arc<FreshBatch>>,
+    pub(crate) others: Vec<Arc<FreshBatch>>,
     /// The next round, if some series were left out.
-    pub(super) next: Option<SeriesKeyRange>,
+    pub(crate) next: Option<SeriesKeyRange>,
+}
+
+/// The limits of the read that uses the index.
+#[derive(Clone, Copy)]
+pub(crate) struct IndexLimits<'a> {
+    /// The node's memory budget for all indexes.
+    pub(crate) budget: &'a Counter,
+    /// See [`FreshBatch::large`].
+    pub(crate) large: usize,
+    pub(crate) time_slice: &'a TimeSlice,
 }
 
 /// The index of one shard.
@@ -190,28 +200,27 @@ impl FreshIndex {
 
     /// Adds the batches that the index lacks, and finds the wanted series of the escaped
     /// measurement `name`.
-    pub(super) fn find(
+    pub(crate) fn find(
         &self,
-        access: &Access,
+        limits: IndexLimits<'_>,
         name: &[u8],
         scope: &ScanScope,
         entries: Vec<Arc<FreshBatch>>,
         round: &SeriesKeyRange,
     ) -> IndexMatches {
-        let budget = &access.store.reads().indexed;
+        let IndexLimits { budget, large, time_slice } = limits;
         let mut index = self.0.locked();
         let mut measurement = index.measurements.remove(name).unwrap_or_default();
         let mut found = IndexMatches {
             batches: vec![None; measurement.batches.len()],
             ..IndexMatches::default()
         };
-        let large = FreshBatch::large(&access.store.config);
 
         // Index the batches that are new. Once one does not fit, the later ones stay outside too.
         for entry in entries {
             if let Some((number, indexed)) = measurement.batches.get(&entry.sequence) {
                 found.batches[*number as usize] = Some(Arc::clone(indexed));
-            } else if !found.others.is_empty() || access.time_slice.is_abandoned() {
+            } else if !found.others.is_empty() || time_slice.is_abandoned() {
                 found.others.push(entry);
             } else if let Some(block) = entry.block(name) {
                 let encoded =
@@ -238,8 +247,8 @@ impl FreshIndex {
         candidates.truncate(round.limit);
         for series in candidates {
             tested += 1;
-            let is_last = tested == round.limit
-                || (tested >= MIN_ROUND_SERIES && access.time_slice.is_over());
+            let is_last =
+                tested == round.limit || (tested >= MIN_ROUND_SERIES && time_slice.is_over());
             if is_last && tested < count {
                 let limit = tested.saturating_mul(ROUND_GROWTH);
                 found.next = Some(SeriesKeyRange { after: Some(series.key.clone()), limit });
@@ -434,7 +443,7 @@ fn posting(tag: &[u8], value: &[u8]) -> u64 {
 }
 
 /// Turns the row counts of consecutive series into the range of rows of each series.
-pub(super) fn rows_of(counts: &[usize]) -> impl Iterator<Item = Range<u32>> {
+pub(crate) fn rows_of(counts: &[usize]) -> impl Iterator<Item = Range<u32>> {
     counts.iter().scan(0, |end, count| {
         // A batch has at most 2^20 rows, so the positions fit into u32.
         let start = std::mem::replace(end, *end + *count as u32);

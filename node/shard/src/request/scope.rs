@@ -19,43 +19,43 @@ use crate::format::block::{SeriesEnd, WantedRows};
 #[derive(Clone, Debug)]
 pub(crate) struct ScanScope {
     /// The escaped name of one measurement, or `None` for all.
-    pub(super) measurement: Option<Vec<u8>>,
+    pub(crate) measurement: Option<Vec<u8>>,
     /// The keys of the wanted series, ascending; empty for all.
-    pub(super) series: Vec<Bytes>,
+    pub(crate) series: Vec<Bytes>,
     /// A series is wanted unless its tags make this condition false.
-    pub(super) condition: Matcher,
+    pub(crate) condition: Matcher,
     /// The condition in encoded form, as a cache key. With it, the pages of a read share the series
     /// that the tag index has selected.
-    pub(super) encoded_condition: Option<Bytes>,
+    pub(crate) encoded_condition: Option<Bytes>,
     /// Only series whose hashes lie in this range.
-    pub(super) slice: Slice,
+    pub(crate) slice: Slice,
     /// Only series whose key sorts after this one.
-    pub(super) after: Option<Bytes>,
+    pub(crate) after: Option<Bytes>,
     /// The unescaped names of fields, ascending; empty for all.
-    pub(super) fields: Vec<Bytes>,
-    pub(super) times: Range<i64>,
+    pub(crate) fields: Vec<Bytes>,
+    pub(crate) times: Range<i64>,
     /// Whether the rows of a series are read from the newest to the oldest.
-    pub(super) newest_first: bool,
+    pub(crate) newest_first: bool,
     /// Whether the first rows of a series are likely to be enough.
-    pub(super) may_stop: bool,
+    pub(crate) may_stop: bool,
     /// Whether the very first row of a series is likely to be enough.
-    pub(super) wants_one_row: bool,
+    pub(crate) wants_one_row: bool,
     /// Whether that row is certain to be enough if it has a value in every wanted column.
-    pub(super) takes_first_value: bool,
+    pub(crate) takes_first_value: bool,
     /// If set, this many of the newest rows of a series are certain to be enough, unless a deletion
     /// hides them.
-    pub(super) newest_rows: Option<usize>,
+    pub(crate) newest_rows: Option<usize>,
     /// Whether every row needs its version. Otherwise only rows that share a time do.
-    pub(super) needs_versions: bool,
+    pub(crate) needs_versions: bool,
     /// Whether a scan may return sparse rows as bundles, each with only some of the fields.
-    pub(super) takes_bundles: bool,
+    pub(crate) takes_bundles: bool,
     /// The windows of an aggregation. The statistics of a block that lies within one may replace
     /// its rows.
-    pub(super) grid: Option<Grid>,
+    pub(crate) grid: Option<Grid>,
     /// The aggregates that are computed in each window, if the read may use the cache of windows.
-    pub(super) reduction: Option<Arc<Reduction>>,
+    pub(crate) reduction: Option<Arc<Reduction>>,
     /// The size of a page, in bytes.
-    pub(super) page_bytes: usize,
+    pub(crate) page_bytes: usize,
 }
 
 impl From<ScanFilter> for ScanScope {
@@ -91,12 +91,12 @@ impl From<ScanFilter> for ScanScope {
 
 impl ScanScope {
     /// Whether the series with this canonical key is wanted.
-    pub(super) fn wants(&self, key: &[u8]) -> bool {
+    pub(crate) fn wants(&self, key: &[u8]) -> bool {
         self.wants_hashed(key, || series_hash(key))
     }
 
     /// Like [`Self::wants`], for a caller that knows the hash of the key.
-    pub(super) fn wants_hashed(&self, key: &[u8], hash: impl FnOnce() -> u64) -> bool {
+    pub(crate) fn wants_hashed(&self, key: &[u8], hash: impl FnOnce() -> u64) -> bool {
         self.after.as_ref().is_none_or(|after| key > &after[..])
             && self.measurement.as_ref().is_none_or(|name| name == measurement_of(key))
             && (self.slice == Slice::ALL || self.slice.contains(hash()))
@@ -105,19 +105,19 @@ impl ScanScope {
     }
 
     /// The rows of each series that the read needs, unless it has to compare versions.
-    pub(super) fn rows(&self) -> WantedRows {
+    pub(crate) fn rows(&self) -> WantedRows {
         let end = if self.newest_first { SeriesEnd::Newest } else { SeriesEnd::Oldest };
         let only = self.takes_first_value.then_some(end);
         WantedRows { series: None, times: self.times.clone(), only }
     }
 
     /// Whether the field with this unescaped name is wanted.
-    pub(super) fn has_field(&self, name: &[u8]) -> bool {
+    pub(crate) fn has_field(&self, name: &[u8]) -> bool {
         is_among(&self.fields, name)
     }
 }
 
 /// Whether a sorted list has a name. The empty list has all names.
-pub(super) fn is_among(names: &[Bytes], name: &[u8]) -> bool {
+pub(crate) fn is_among(names: &[Bytes], name: &[u8]) -> bool {
     names.is_empty() || names.binary_search_by(|known| known[..].cmp(name)).is_ok()
 }

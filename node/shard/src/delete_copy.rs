@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorate_protocol::id::{Sequence, ShardId};
 
-use crate::{ShardError, ShardStore, StoreState};
+use crate::{ShardStore, StoreState, error::ShardError};
 
 impl ShardStore {
     /// The last journal record that a shard has taken.

@@ -38,7 +38,7 @@ pub(crate) fn block_name(key: BlockKey) -> String {
 }
 
 /// The files in a shard's quarantine, each with its key if it is a block.
-pub(super) fn list(shard: &Path) -> Result<Vec<(PathBuf, Option<BlockKey>)>, ShardError> {
+pub(crate) fn list(shard: &Path) -> Result<Vec<(PathBuf, Option<BlockKey>)>, ShardError> {
     let dir = shard.join(DIRECTORY_NAME);
     let paths = match fs::read_dir(&dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -58,7 +58,7 @@ pub(super) fn list(shard: &Path) -> Result<Vec<(PathBuf, Option<BlockKey>)>, Sha
 }
 
 /// Removes the copy of a block, and its reason.
-pub(super) fn remove(copy: &Path) -> Result<(), ShardError> {
+pub(crate) fn remove(copy: &Path) -> Result<(), ShardError> {
     // The reason is removed first, because it would mean nothing without its copy. The operator may
     // have deleted it already.
     let _ = fs::remove_file(copy.with_extension("block.why"));

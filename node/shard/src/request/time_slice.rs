@@ -44,7 +44,7 @@ struct TimeSliceState {
 
 impl TimeSlice {
     /// A time slice that lasts until the guard is dropped.
-    pub(super) fn until_dropped() -> (Self, Arc<()>) {
+    pub(crate) fn until_dropped() -> (Self, Arc<()>) {
         let guard = Arc::new(());
         (
             Self(Arc::new(TimeSliceState {
@@ -69,18 +69,18 @@ impl TimeSlice {
     }
 
     /// Whether the time slice ends by the clock.
-    pub(super) fn is_timed(&self) -> bool {
+    pub(crate) fn is_timed(&self) -> bool {
         self.0.started_at.is_some()
     }
 
     /// Whether the caller has gone, so that no result is needed.
-    pub(super) fn is_abandoned(&self) -> bool {
+    pub(crate) fn is_abandoned(&self) -> bool {
         self.0.caller.as_ref().is_some_and(|caller| caller.strong_count() == 0)
     }
 
     /// Whether the work should pause. This is cheap enough for every round of a loop, and may be a
     /// few rounds late.
-    pub(super) fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         // Only one thread works in a time slice.
         let rounds = self.0.deadline_checks.load(Relaxed).wrapping_add(1);
         self.0.deadline_checks.store(rounds, Relaxed);
@@ -89,28 +89,28 @@ impl TimeSlice {
     }
 
     /// Like [`Self::is_over`], but never late.
-    pub(super) fn is_over_now(&self) -> bool {
+    pub(crate) fn is_over_now(&self) -> bool {
         let is_over = self.is_abandoned()
             || self.0.started_at.is_some_and(|begun| begun.elapsed() >= SLICE_DURATION);
         self.0.is_over.fetch_or(is_over, Relaxed) || is_over
     }
 
-    pub(super) fn count_step(&self) {
+    pub(crate) fn count_step(&self) {
         self.0.steps.fetch_add(1, Relaxed);
     }
 
     /// The work that was done in this time slice.
-    pub(super) fn work(&self) -> Duration {
+    pub(crate) fn work(&self) -> Duration {
         let time = self.0.started_at.map(|begun| begun.elapsed()).unwrap_or_default();
         time.max(MIN_STEP_WORK * self.0.steps.load(Relaxed))
     }
 
     /// Records that the read had to take this many bytes although there was no spare memory.
-    pub(super) fn overdraw(&self, bytes: usize) {
+    pub(crate) fn overdraw(&self, bytes: usize) {
         self.0.overdraft.fetch_max(bytes, Relaxed);
     }
 
-    pub(super) fn overdraft(&self) -> usize {
+    pub(crate) fn overdraft(&self) -> usize {
         self.0.overdraft.load(Relaxed)
     }
 }

@@ -10,7 +10,10 @@ use std::{collections::BTreeSet, ops::Bound};
 
 use heed::RoTxn;
 
-use super::{PAGE_BYTES, ProblemKind, VerifyReport};
+use super::{
+    PAGE_BYTES,
+    report::{ProblemKind, VerifyReport},
+};
 use crate::{
     format::{
         block::{
@@ -20,23 +23,23 @@ use crate::{
         run::{self, BlockKey, RunEntries},
         series::{self, SeriesId},
         state::{SortedRun, StateRecord},
+        tables::{ShardEnv, ShardTables},
     },
     lmdb::{EnvError, FileReader},
-    store::handle::{ShardEnv, ShardTables},
 };
 
 /// The shard whose runs are checked, within one read transaction.
-pub(super) struct RunsSnapshot<'a, 'env> {
-    pub(super) env: &'env ShardEnv,
-    pub(super) txn: &'a RoTxn<'a>,
-    pub(super) tables: &'a ShardTables,
-    pub(super) state: &'a StateRecord,
-    pub(super) file: &'a mut FileReader<'env>,
+pub(crate) struct RunsSnapshot<'a, 'env> {
+    pub(crate) env: &'env ShardEnv,
+    pub(crate) txn: &'a RoTxn<'a>,
+    pub(crate) tables: &'a ShardTables,
+    pub(crate) state: &'a StateRecord,
+    pub(crate) file: &'a mut FileReader<'env>,
 }
 
 /// The check of all live runs.
 #[derive(Default)]
-pub(super) struct RunsCheck {
+pub(crate) struct RunsCheck {
     /// The runs that were checked to their end.
     finished_runs: BTreeSet<u32>,
     current: Option<RunCheck>,
@@ -82,17 +85,17 @@ struct RunCheck {
 impl RunsCheck {
     /// Continues an earlier check. Runs that are written later are left out: their rows have just
     /// been checked.
-    pub(super) fn behind(block: BlockKey) -> Self {
+    pub(crate) fn behind(block: BlockKey) -> Self {
         Self { coverage: RunsCoverage::Behind { block, last_run: None }, ..Self::default() }
     }
 
     /// Checks everything but the encoding of the values.
-    pub(super) fn without_values() -> Self {
+    pub(crate) fn without_values() -> Self {
         Self { coverage: RunsCoverage::WithoutValues, ..Self::default() }
     }
 
     /// The last block that was checked in the current run, if that run has shown no problem.
-    pub(super) fn last_intact(&self) -> Option<BlockKey> {
+    pub(crate) fn last_intact(&self) -> Option<BlockKey> {
         self.current.as_ref().filter(|run| run.report.is_good()).map(|run| run.after)
     }
 
@@ -111,7 +114,7 @@ impl RunsCheck {
     }
 
     /// Checks some more blocks. Returns whether all live runs are done.
-    pub(super) fn page(
+    pub(crate) fn page(
         &mut self,
         mut snapshot: RunsSnapshot<'_, '_>,
         report: &mut VerifyReport,
@@ -392,14 +395,14 @@ impl RunCheck {
 
 /// Counts the blocks of runs that are not live.
 #[derive(Default)]
-pub(super) struct GarbageCheck {
+pub(crate) struct GarbageCheck {
     /// The last key that was visited.
     after: Vec<u8>,
 }
 
 impl GarbageCheck {
     /// Counts some more blocks. Returns whether they were the last.
-    pub(super) fn page(
+    pub(crate) fn page(
         &mut self,
         txn: &RoTxn<'_>,
         tables: &ShardTables,

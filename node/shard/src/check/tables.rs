@@ -16,19 +16,20 @@ use heed::RoTxn;
 use quorate_protocol::hash::series_hash;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{PAGE_BYTES, ProblemKind, VerifyReport};
-use crate::{
-    format::{
-        index::{self, set::IdSet},
-        packed::AllEntries,
-        series::{self, SeriesId, SeriesLookup},
-    },
-    store::handle::ShardTables,
+use super::{
+    PAGE_BYTES,
+    report::{ProblemKind, VerifyReport},
+};
+use crate::format::{
+    index::{self, set::IdSet},
+    packed::AllEntries,
+    series::{self, SeriesId, SeriesLookup},
+    tables::ShardTables,
 };
 
 /// The number of postings, and the sum of their hashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct PostingsDigest {
+pub(crate) struct PostingsDigest {
     count: u64,
     sum: u64,
 }
@@ -43,7 +44,7 @@ impl PostingsDigest {
 
 /// Checks that each series in `ids` is also in `series` and `keys`.
 #[derive(Default)]
-pub(super) struct IdsCheck {
+pub(crate) struct IdsCheck {
     /// The last id that was checked.
     after: SeriesId,
     ids: IdSet,
@@ -54,7 +55,7 @@ pub(super) struct IdsCheck {
 impl IdsCheck {
     /// Checks some more ids. After the last one, it returns all ids and the postings that the index
     /// must have.
-    pub(super) fn page(
+    pub(crate) fn page(
         &mut self,
         txn: &RoTxn<'_>,
         tables: &ShardTables,
@@ -121,13 +122,13 @@ impl IdsCheck {
 
 /// Checks the table of hashes against `ids`.
 #[derive(Default)]
-pub(super) struct SeriesCheck {
+pub(crate) struct SeriesCheck {
     after: Vec<u8>,
 }
 
 impl SeriesCheck {
     /// Checks some more entries. Returns whether they were the last.
-    pub(super) fn page(
+    pub(crate) fn page(
         &mut self,
         txn: &RoTxn<'_>,
         tables: &ShardTables,
@@ -186,7 +187,7 @@ impl SeriesCheck {
 }
 
 /// Checks the tag index against `ids`.
-pub(super) struct IndexCheck {
+pub(crate) struct IndexCheck {
     after: Vec<u8>,
     ids: IdSet,
     expected: PostingsDigest,
@@ -196,7 +197,7 @@ pub(super) struct IndexCheck {
 }
 
 impl IndexCheck {
-    pub(super) fn new(ids: IdSet, expected: PostingsDigest) -> Self {
+    pub(crate) fn new(ids: IdSet, expected: PostingsDigest) -> Self {
         Self {
             after: Vec::new(),
             ids,
@@ -207,7 +208,7 @@ impl IndexCheck {
     }
 
     /// Checks some more chunks. Returns whether they were the last.
-    pub(super) fn page(
+    pub(crate) fn page(
         &mut self,
         txn: &RoTxn<'_>,
         tables: &ShardTables,

@@ -22,7 +22,6 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{boxed, id::ShardId};
 use tokio::sync::Notify;
 
-use super::quarantine;
 use crate::{
     ShardStore, StoreState,
     build::work::WriteJob,
@@ -31,6 +30,7 @@ use crate::{
     fault::Step,
     format::{
         block::BlockView,
+        quarantine,
         run::{self, BlockKey},
         state::{self, SortedRun},
     },
@@ -84,19 +84,12 @@ impl ShardStore {
     }
 }
 
-impl StoreState {
-    /// Requests a compaction that fixes the shard's oversized blocks.
-    pub(crate) fn note_oversized(&self, slot: &ShardStateSlot) {
-        slot.has_oversized.store(true, Relaxed);
-        slot.set_unmerged();
-        self.work_wanted.notify_one();
-    }
-}
-
 /// Whether [`fix_blocks`] would read the shard.
 pub(crate) fn is_due(store: &StoreState, slot: &ShardStateSlot) -> bool {
-    let is_marked = || slot.has_damaged_blocks() || store.losses.suspicion(slot.id).is_some();
-    slot.has_oversized.load(Relaxed) || (slot.is_unreviewed.load(Relaxed) && is_marked())
+    let is_marked =
+        || slot.health.has_damaged_blocks() || store.losses.suspicion(slot.id).is_some();
+    slot.backlog.has_oversized.load(Relaxed)
+        || (slot.backlog.is_unreviewed.load(Relaxed) && is_marked())
 }
 
 /// Fixes the oversized blocks of a shard, if it may have any. The caller holds the shard's merge
@@ -104,13 +97,13 @@ pub(crate) fn is_due(store: &StoreState, slot: &ShardStateSlot) -> bool {
 pub(crate) fn fix_blocks(job: WriteJob<'_>) -> Result<(), ShardError> {
     let WriteJob { store, slot, shard, .. } = job;
     let runs = if is_due(store, slot) { oversized_runs(job)? } else { Vec::new() };
-    if slot.is_unreviewed.load(Relaxed) || !runs.is_empty() {
+    if slot.backlog.is_unreviewed.load(Relaxed) || !runs.is_empty() {
         // `kept` are the quarantined copies of blocks that are still in their runs, so the copies
         // are not needed. `others` counts the files that may stand for real losses.
         let (kept, others) = classify_copies(job)?;
         if !runs.is_empty() && verify::is_intact(job)? {
             clear_marks(job)?;
-            if others == 0 && !slot.is_lacking() {
+            if others == 0 && !slot.health.is_lacking() {
                 store.oversized.cleared_shards.locked().insert(slot.id);
                 store.oversized.changed.notify_one();
             }
@@ -121,8 +114,8 @@ pub(crate) fn fix_blocks(job: WriteJob<'_>) -> Result<(), ShardError> {
     }
     // The blocks can be read, so a rewrite that fails is left to the next verification, and other
     // compactions go on.
-    slot.is_unreviewed.store(false, Relaxed);
-    slot.has_oversized.store(false, Relaxed);
+    slot.backlog.is_unreviewed.store(false, Relaxed);
+    slot.backlog.has_oversized.store(false, Relaxed);
     for id in runs {
         // A small merge may have replaced the run meanwhile.
         let Some(run) = shard.state()?.run(id).copied() else { continue };
@@ -155,7 +148,7 @@ fn oversized_runs(job: WriteJob<'_>) -> Result<Vec<u32>, ShardError> {
             after = key;
             job.check_cancelled()?;
             job.yield_cpu();
-            job.store.merge_small_runs_first(&job, &runs);
+            job.store.merge_small_runs_first(&job.long(&runs));
         }
     }
     Ok(found)
@@ -203,6 +196,6 @@ fn clear_marks(job: WriteJob<'_>) -> Result<(), ShardError> {
     let record = state.encode();
     job.urgently().commit(Step::Flip, |txn, tables| tables.state.put(txn, state::KEY, &record))?;
     drop(writer);
-    slot.set_damaged_blocks(false);
+    slot.health.set_damaged_blocks(false);
     store.note_stored(slot, shard)
 }

@@ -26,7 +26,7 @@ pub struct TagFilter {
 }
 
 impl TagFilter {
-    pub(super) fn into_matcher(self) -> Matcher {
+    pub(crate) fn into_matcher(self) -> Matcher {
         match self.test {
             TagTest::In(mut values) => {
                 values.sort_unstable();
@@ -82,7 +82,7 @@ impl Default for ScanFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::scope::ScanScope;
+    use crate::request::scope::ScanScope;
 
     fn tag(key: &'static str, test: TagTest) -> ScanScope {
         let tag = TagFilter { key: key.into(), test };

@@ -4,6 +4,14 @@
 //! Invariants: entries ascend by their sequence number in the journal. An accepted batch stays
 //! visible here until the shard's file has committed it as folded. All entries of the node share
 //! one budget of bytes, and an entry's bytes are given back only when it has left its shard.
+//!
+//! The [`throttle`] slows writers down before the budget is used up. Reads build an [`index`] of
+//! the batches, which lists the [`pieces`] of each series. [`hashes`] is the set of their series.
+
+pub(super) mod hashes;
+pub(super) mod index;
+pub(super) mod pieces;
+mod throttle;
 
 use std::{
     collections::VecDeque,
@@ -21,8 +29,8 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::throttle::WriteThrottle;
-use crate::{Config, read::fresh_index::FreshIndex};
+use self::{index::FreshIndex, throttle::WriteThrottle};
+use crate::config::Config;
 
 /// The memory of an entry besides the bytes of its batch and the index of its blocks.
 pub(crate) const ENTRY_BYTES: u64 = 192;

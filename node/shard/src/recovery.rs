@@ -13,7 +13,7 @@
 //! - A damaged shard is poisoned, and may be reset later ([`crate::damage::reset`]).
 //! - A shard that cannot be opened for a transient reason (descriptors, memory, space, permissions)
 //!   is *unread*. Each scan tries to open it. Each fold does too, at least once per tick, and
-//!   finishes the recovery.
+//!   finishes the recovery ([`crate::write::unread`]).
 //!
 //! Invariant: a shard takes a live write only if its `applied` is known and lies below the write's
 //! sequence. A shard that is unread or poisoned at the start takes none. So every skipped record
@@ -31,39 +31,39 @@
 //!   does not depend on that, because it saves the highest version before it releases journal
 //!   records.
 
+mod replay;
+
 use std::{
     path::Path,
-    sync::{
-        Arc, Mutex, OnceLock,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, OnceLock, atomic::AtomicU64},
 };
 
 use quorate_protocol::id::{Sequence, ShardId, Version};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{handle::OpenShard, pool::OpenShards, slot::ShardStateSlot};
 use crate::{
-    Config, ShardError, ShardStore, SlotEntry, SlotsByShard, StoreState,
-    build::work::WriteJob,
+    ShardStore, SlotEntry, SlotsByShard, StoreState,
+    compact::oversized::OversizedFindings,
+    config::Config,
     counters::StoreCounters,
-    damage::oversized::OversizedFindings,
     deletions::HeldPurgeMark,
     disk_watch::DiskWatch,
+    error::ShardError,
     executor::Executor,
-    fault::{NoProbe, Probe, Step},
+    fault::{NoProbe, Probe},
     format::{
         block::MAX_CELLS,
         directory,
         markers::{self, ShardMarkers},
-        state,
         summary::{self, ShardSummary},
     },
     healing::HealingTimeShare,
     losses::{Losses, Owner},
+    memtable::MemtableBudget,
     read::repair_worker::RepairThreads,
-    write::{fresh::MemtableBudget, memory::FoldMemory, stall::FoldStalls},
+    store::{damage::stop, pool::OpenShards, slot::ShardStateSlot},
+    write::{memory::FoldMemory, stall::FoldStalls},
 };
 
 /// The directories of a store.
@@ -165,14 +165,14 @@ impl ShardStore {
             // `lacks` is `None` without a marker. Otherwise it says whether the shard has lost
             // data.
             let mut lacks = named.get(&id).copied();
-            slot.set_suspect(summary::is_outdated(&open.path(id)));
+            slot.health.set_suspect(summary::is_outdated(&open.path(id)));
             match read_summary(&open, dir, id) {
                 Ok(Some(found)) => {
                     highest = highest.max(found.highest_version);
                     found_applied = found_applied.max(found.applied);
                     slot.fresh().folded(found.applied);
                     slot.set_stored(found.stored);
-                    slot.set_damaged_blocks(found.stored.damaged);
+                    slot.health.set_damaged_blocks(found.stored.damaged);
                     open.marks.set(id, found.purged.map(HeldPurgeMark::saved));
                     if lacks.is_none() && found.stored.runs > 0 {
                         without_marker.push(id);
@@ -195,7 +195,7 @@ impl ShardStore {
                 }
                 Err(error) => {
                     tracing::warn!(shard = %id, %error, "cannot open the shard; will retry");
-                    slot.set_unread();
+                    slot.health.set_unread();
                 }
             }
 
@@ -203,7 +203,7 @@ impl ShardStore {
                 // Report the loss again, because its repair mark may have ended just before the
                 // node stopped.
                 losses.note(Owner::Here, Some(id), None);
-                slot.set_lacking(true);
+                slot.health.set_lacking(true);
             }
 
             slots.insert(id, SlotEntry::Live(Arc::new(slot)));
@@ -248,49 +248,9 @@ impl ShardStore {
         };
 
         // The first release wrote no markers.
-        inner.create_stored_markers(&without_marker);
+        inner.open.create_stored_markers(&without_marker);
         Ok(Self { inner: Arc::new(inner) })
     }
-}
-
-/// Stops a shard because of a permanent error, and reports that it may lack any of its data.
-fn stop(
-    open: &OpenShards,
-    losses: &Losses,
-    slot: &ShardStateSlot,
-    error: &ShardError,
-) -> ShardError {
-    let cause = damage_advice(error, &open.path(slot.id));
-    losses.note(Owner::Here, Some(slot.id), None);
-    open.mark_poisoned(slot.id);
-    let stopped = slot.set_poison(&cause);
-    if error.is_damage() {
-        // Nothing more is read from the files, or written to them.
-        open.block(slot.id, &cause);
-        slot.set_damaged();
-    }
-    stopped
-}
-
-/// Tells the operator why a shard with damaged files takes no writes, and what happens next.
-fn damage_advice(error: &ShardError, path: &Path) -> String {
-    if directory::is_removed(path) {
-        return format!(
-            "its directory {} is gone or empty, so the shard starts empty and is rebuilt from its \
-             other replicas, if it has any",
-            path.display()
-        );
-    }
-    let why = match error {
-        ShardError::BadDirectory { why, .. } => (*why).to_owned(),
-        other => other.to_string(),
-    };
-    format!(
-        "its files are damaged ({why}); the node rebuilds the shard once all its other replicas \
-         are up. If it has none, stop the node, move {} away, start it, and load a backup with \
-         'quorate write'",
-        path.display()
-    )
 }
 
 /// Reads the summary of a shard, and opens the shard if necessary. Returns `None` if it has no
@@ -311,74 +271,4 @@ fn read_summary(
         return Ok(Some(found));
     }
     open.pin(id)?.map(|shard| shard.summary()).transpose()
-}
-
-impl StoreState {
-    /// Recovers a shard that is still unread. Returns whether it was unread.
-    ///
-    /// # Errors
-    /// The shard still cannot be read, or it is damaged and now poisoned.
-    pub(crate) fn recover_unread(&self, slot: &ShardStateSlot) -> Result<bool, ShardError> {
-        if !slot.is_unread() {
-            return Ok(false);
-        }
-        let _writer = slot.lock_writes()?;
-        if !slot.is_unread() {
-            return Ok(false);
-        }
-        let pinned = self.open.pin(slot.id);
-        let found =
-            pinned.and_then(|pin| pin.map(|shard| self.recover_summary(slot, &shard)).transpose());
-        match found {
-            Ok(Some(found)) => {
-                slot.fresh().folded(found.applied);
-                slot.set_stored(found.stored);
-                if found.stored.runs > 0 {
-                    self.create_stored_markers(&[slot.id]);
-                }
-                self.highest_version.fetch_max(found.highest_version.0, Ordering::Relaxed);
-            }
-            // The shard has no format marker, so it has never stored anything.
-            Ok(None) => {}
-            Err(error) if error.is_permanent() => return Err(self.stop_damaged(slot, &error)),
-            Err(error) => return Err(error),
-        }
-        slot.set_read();
-        tracing::info!(shard = %slot.id, "opened the shard after it had failed to open at startup");
-        Ok(true)
-    }
-
-    /// Stops a shard whose files are damaged, and reports that it may lack any of its data.
-    pub(crate) fn stop_damaged(&self, slot: &ShardStateSlot, error: &ShardError) -> ShardError {
-        let stopped = stop(&self.open, &self.losses, slot, error);
-        self.loss_count.send_modify(|count| *count += 1);
-        self.damage_found.notify_one();
-        stopped
-    }
-
-    /// Stops the shard if an error shows that its files are damaged. Returns the error for the
-    /// caller.
-    pub(crate) fn stop_if_damaged(&self, slot: &ShardStateSlot, error: ShardError) -> ShardError {
-        // After a failed sync, LMDB reports errors about files that the next start recovers.
-        let is_news = slot.poisoned().is_none() || error.is_unreadable();
-        if error.is_damage() && is_news { self.stop_damaged(slot, &error) } else { error }
-    }
-
-    /// Returns the summary of a shard, after lowering its `applied` to the last record that the
-    /// store was offered.
-    fn recover_summary(
-        &self,
-        slot: &ShardStateSlot,
-        shard: &OpenShard,
-    ) -> Result<ShardSummary, ShardError> {
-        let offered = self.accepted();
-        let mut state = shard.state()?;
-        if state.applied > offered {
-            state.applied = offered;
-            let record = state.encode();
-            WriteJob::new(self, slot, shard)
-                .commit(Step::Flip, |txn, tables| tables.state.put(txn, state::KEY, &record))?;
-        }
-        shard.summary()
-    }
 }

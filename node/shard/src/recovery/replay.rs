@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use quorate_protocol::id::ShardId;
 
-use crate::{ShardStore, compact::scheduler::log_failure, store::slot::ShardStateSlot};
+use crate::{ShardStore, build::work::log_failure, store::slot::ShardStateSlot};
 
 impl ShardStore {
     /// Whether fresh batches exceed their budget, so that [`Self::fold_replayed`] may fold.
@@ -26,8 +26,9 @@ impl ShardStore {
         let store = &self.inner;
         while self.is_over_budget() {
             let slots = store.slots_snapshot();
-            let may_fold =
-                |slot: &&Arc<ShardStateSlot>| !failed.contains(&slot.id) && !slot.is_unread();
+            let may_fold = |slot: &&Arc<ShardStateSlot>| {
+                !failed.contains(&slot.id) && !slot.health.is_unread()
+            };
             let largest = slots.iter().filter(may_fold).max_by_key(|slot| slot.fresh().bytes());
             // If other shards hold the memory, a fold for each record would make countless runs and
             // free nothing.

@@ -10,21 +10,17 @@
 //! than `fresh_wait_ms`.
 
 use std::{
-    future::poll_fn,
-    pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use quorate_memory::MutexExt;
-use quorate_protocol::id::ShardId;
 use tokio::{
     sync::{Notify, Semaphore},
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
-use super::fresh::{Admission, MemtableBudget, share};
-use crate::{ShardStore, error::AdmitError};
+use super::{Admission, MemtableBudget};
 
 /// The time constant of the moving average of the fold rate. It spans several folds, because each
 /// frees all of its bytes at its end.
@@ -97,7 +93,12 @@ impl WriteThrottle {
     /// Reserves memory for a batch. It returns at once while less than `slow` bytes are in use and
     /// the queue is empty. Otherwise it waits until the batch is at the head of the queue and the
     /// rate allows it.
-    async fn admit(&self, budget: &Arc<MemtableBudget>, bytes: u64, slow: u64) -> Admission {
+    pub(crate) async fn admit(
+        &self,
+        budget: &Arc<MemtableBudget>,
+        bytes: u64,
+        slow: u64,
+    ) -> Admission {
         if self.first.available_permits() > 0
             && budget.used().saturating_add(bytes) <= slow
             && let Some(admitted) = budget.admit(bytes, 100)
@@ -164,39 +165,6 @@ impl AdmissionSchedule {
         let folds = self.folds.bytes_per_s.max(slack / MAX_ASSUMED_DRAIN_TIME.as_secs_f64());
         let rate = (folds * 2.0 * left).max(1.0);
         self.last + Duration::from_secs_f64((self.bytes as f64 / rate).min(60.0))
-    }
-}
-
-impl ShardStore {
-    /// Like [`Self::admit`] for a live write, which waits in a queue while folds fall behind; see
-    /// [`slow_fresh_percent`](crate::Config::slow_fresh_percent).
-    ///
-    /// # Errors
-    /// No memory became free within [`fresh_wait_ms`](crate::Config::fresh_wait_ms), or the shard
-    /// takes no writes.
-    pub async fn admit_live(&self, shard: ShardId, bytes: u64) -> Result<Admission, AdmitError> {
-        let inner = &self.inner;
-        self.check_writable(shard, bytes)?;
-        let slow = share(inner.budget.limit(), inner.config.slow_fresh_percent);
-        let wait = Duration::from_millis(inner.config.fresh_wait_ms);
-        let mut admission = pin!(inner.budget.throttle().admit(&inner.budget, bytes, slow));
-        // A batch that is large compared with the budget may have to wait while no fold is due.
-        let admission = poll_fn(|cx| {
-            let polled = admission.as_mut().poll(cx);
-            if polled.is_pending() && inner.budget.is_short() {
-                inner.work_wanted.notify_one();
-            }
-            polled
-        });
-        match timeout(wait, admission).await {
-            Ok(admitted) => {
-                // The shard may have stopped taking writes during the wait.
-                self.check_writable(shard, bytes)?;
-                Ok(admitted)
-            }
-            // After the timeout, the write may still take free memory out of turn.
-            Err(_) => self.admit(shard, bytes),
-        }
     }
 }
 

@@ -11,16 +11,16 @@ const LINEAR_SEARCH_PIECES: usize = 48;
 
 /// The rows of one series in one batch. There is at least one.
 #[derive(Clone, Debug)]
-pub(super) struct FreshPiece {
+pub(crate) struct FreshPiece {
     first: i64,
     /// The number that the owner of the list has given to the batch.
-    pub(super) source: u32,
-    pub(super) rows: Range<u32>,
+    pub(crate) source: u32,
+    pub(crate) rows: Range<u32>,
 }
 
 /// The pieces of one series.
 #[derive(Clone, Debug)]
-pub(super) struct FreshPieceList {
+pub(crate) struct FreshPieceList {
     list: Vec<FreshPiece>,
     /// The largest distance between the first and the last time of a piece.
     longest_time_span: u64,
@@ -37,11 +37,11 @@ impl Default for FreshPieceList {
 
 impl FreshPieceList {
     /// The memory of a piece, including the spare capacity of a list that grows.
-    pub(super) const BYTES: usize = size_of::<FreshPiece>() * 3 / 2;
+    pub(crate) const BYTES: usize = size_of::<FreshPiece>() * 3 / 2;
 
     /// Adds the piece `rows` of the batch with the number `source`. `times` has the times of all
     /// rows of that batch.
-    pub(super) fn add(&mut self, source: u32, times: &[i64], rows: Range<u32>) {
+    pub(crate) fn add(&mut self, source: u32, times: &[i64], rows: Range<u32>) {
         let Some((first, last)) = time_range(times, &rows) else { return };
         let at = if first > self.last {
             self.list.len()
@@ -54,12 +54,12 @@ impl FreshPieceList {
         self.last = self.last.max(last);
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.list.is_empty()
     }
 
     /// Gives the batches new numbers, and removes the pieces of those that get none.
-    pub(super) fn renumber(&mut self, numbers: &[Option<u32>]) {
+    pub(crate) fn renumber(&mut self, numbers: &[Option<u32>]) {
         self.list.retain_mut(|piece| {
             numbers[piece.source as usize].map(|new| piece.source = new).is_some()
         });
@@ -72,7 +72,7 @@ impl FreshPieceList {
     }
 
     /// The pieces that may have rows within `times`.
-    pub(super) fn near(&self, times: &Range<i64>) -> &[FreshPiece] {
+    pub(crate) fn near(&self, times: &Range<i64>) -> &[FreshPiece] {
         if self.last < times.start {
             return &[];
         }
@@ -84,7 +84,7 @@ impl FreshPieceList {
 
     /// The pieces that may have the newest `count` rows within `times`. `times_of` returns the
     /// times of a batch by its number, or `None` if the read ignores that batch.
-    pub(super) fn newest<'a>(
+    pub(crate) fn newest<'a>(
         &self,
         count: usize,
         times: &Range<i64>,
@@ -121,7 +121,7 @@ impl FreshPieceList {
 
     /// Inclusive bounds, within `times`, for the times of all rows in that range. Returns `None` if
     /// there is certainly no such row.
-    pub(super) fn bounds(&self, times: &Range<i64>) -> Option<(i64, i64)> {
+    pub(crate) fn bounds(&self, times: &Range<i64>) -> Option<(i64, i64)> {
         if times.contains(&self.first) && times.contains(&self.last) {
             return Some((self.first, self.last));
         }
@@ -134,18 +134,18 @@ impl FreshPieceList {
 }
 
 /// The times of some rows.
-pub(super) fn of<'a>(times: &'a [i64], rows: &Range<u32>) -> &'a [i64] {
+pub(crate) fn of<'a>(times: &'a [i64], rows: &Range<u32>) -> &'a [i64] {
     times.get(rows.start as usize..rows.end as usize).unwrap_or_default()
 }
 
 /// The first and the last time of some rows of one series.
-pub(super) fn time_range(times: &[i64], rows: &Range<u32>) -> Option<(i64, i64)> {
+pub(crate) fn time_range(times: &[i64], rows: &Range<u32>) -> Option<(i64, i64)> {
     let times = of(times, rows);
     Some((*times.first()?, *times.last()?))
 }
 
 /// Narrows `rows`, which belong to one series, to those whose times lie in `wanted`.
-pub(super) fn within(times: &[i64], rows: Range<u32>, wanted: &Range<i64>) -> Range<u32> {
+pub(crate) fn within(times: &[i64], rows: Range<u32>, wanted: &Range<i64>) -> Range<u32> {
     // A batch has at most 2^20 rows, so the positions fit into u32.
     let before = |time: i64| of(times, &rows).partition_point(|row| *row < time) as u32;
     let start = before(wanted.start);

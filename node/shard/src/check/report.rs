@@ -5,6 +5,10 @@
 
 use std::fmt;
 
+use tokio::time::Instant;
+
+use crate::format::summary::FileStamp;
+
 /// The kind of a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
@@ -47,7 +51,7 @@ impl ProblemKind {
     }
 
     /// Whether the problem makes the whole shard untrustworthy, rather than some blocks.
-    pub(super) const fn is_of_tables(self) -> bool {
+    pub(crate) const fn is_of_tables(self) -> bool {
         !matches!(self, Self::Block | Self::Versions | Self::Statistics)
     }
 }
@@ -106,17 +110,25 @@ impl VerifyReport {
     }
 
     /// Adds the problems of another report.
-    pub(super) fn absorb(&mut self, other: Self) {
+    pub(crate) fn absorb(&mut self, other: Self) {
         self.found += other.found;
         let room = MAX_PROBLEMS.saturating_sub(self.problems.len());
         self.problems.extend(other.problems.into_iter().take(room));
     }
 
     /// Counts a problem, and describes it if it is one of the first.
-    pub(super) fn problem(&mut self, kind: ProblemKind, detail: impl FnOnce() -> String) {
+    pub(crate) fn problem(&mut self, kind: ProblemKind, detail: impl FnOnce() -> String) {
         self.found += 1;
         if self.problems.len() < MAX_PROBLEMS {
             self.problems.push(Problem { kind, detail: detail() });
         }
     }
+}
+
+/// A good report, the state of the file that was verified, and when the verification ended.
+#[derive(Debug)]
+pub(crate) struct VerifiedCopy {
+    pub(crate) report: VerifyReport,
+    pub(crate) stamp: FileStamp,
+    pub(crate) ended: Instant,
 }

@@ -8,39 +8,38 @@
 //! [`PageChecksums`] of the file reveal any page of a table that changes. The header of a block's
 //! pages is checked when the block is verified, and before it is deleted.
 
-use std::{collections::BTreeMap, ops::Range, path::Path, sync::Arc};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use heed::RoTxn;
 
-use super::{ShardEnv, VerifyPhase, VerifyProgress, tables::IdsCheck};
+use super::{VerifyPhase, VerifyProgress, tables::IdsCheck};
 use crate::{
-    build::work::WriteJob,
     error::ShardError,
     format::{
         checksum, directory,
-        run::{BlockKey, KEY_LEN},
+        run::BlockKey,
         state::{self, StateRecord},
+        tables::{FILE_GONE_REASON, ShardEnv, ShardTables, TABLE_NAMES, new_page_checksums},
     },
     lmdb::{
         AccessPattern, Audit, EnvError, Environment, PageChecksums, ReadOnly, is_uninitialized,
     },
-    store::handle::{FILE_GONE_REASON, OpenShard, ShardTables, TABLE_NAMES, new_page_checksums},
 };
 
 /// The name of the table of runs.
 const RUNS_TABLE: &[u8] = TABLE_NAMES[0].as_bytes();
 
-pub(super) const CHECKSUM_MISMATCH: &str = "its tables do not match their checksum";
-pub(super) const TABLES_DISAGREE: &str = "its tables contradict each other";
+pub(crate) const CHECKSUM_MISMATCH: &str = "its tables do not match their checksum";
+pub(crate) const TABLES_DISAGREE: &str = "its tables contradict each other";
 
-pub(super) fn damaged(path: &Path, why: &'static str) -> ShardError {
+pub(crate) fn damaged(path: &Path, why: &'static str) -> ShardError {
     ShardError::BadDirectory { path: path.to_owned(), why }
 }
 
 /// Audits the file of a closed shard, and opens it for reading. Returns `None` if nothing was ever
 /// committed to it. With `is_stored`, the shard is known to have rows, so that is an error. The
 /// audit lists the large values that `is_listed` accepts; see [`Audit::listing`].
-pub(super) fn open_closed(
+pub(crate) fn open_closed(
     path: &Path,
     is_stored: bool,
     is_listed: fn(&[u8], &[u8]) -> bool,
@@ -92,48 +91,8 @@ pub(crate) fn check_closed(path: &Path, is_stored: bool) -> Result<Arc<PageCheck
     Ok(checksums)
 }
 
-/// The part of a file that an audit has read.
-#[derive(Default)]
-pub(super) struct AuditCoverage {
-    pub(super) read_bytes: u64,
-    /// The ranges of the file that are neither tables nor blocks, ascending.
-    pub(super) unread: Vec<Range<u64>>,
-}
-
-impl OpenShard {
-    /// Audits the pages of the open file, except those of blocks, which the verification of their
-    /// run checks.
-    pub(super) fn audit(&self) -> Result<AuditCoverage, ShardError> {
-        let mut coverage = AuditCoverage::default();
-        self.env.audit_with(&mut |audit| {
-            let audit = audit.listing(is_no_block).run(&TABLE_NAMES)?;
-            coverage =
-                AuditCoverage { read_bytes: audit.read_bytes(), unread: audit.unread_ranges() };
-            // That verification also repairs the headers of the entries that the blocks share.
-            audit.check_large(|key| key.len() != KEY_LEN)
-        })?;
-        Ok(coverage)
-    }
-
-    /// Whether the tables of series agree with each other, whatever their checksum says.
-    pub(crate) fn tables_agree(&self, job: WriteJob<'_>) -> Result<bool, ShardError> {
-        tables_agree(&self.env, &self.path, VerifyPhase::Ids(IdsCheck::default()), &|| {
-            job.yield_cpu();
-            job.check_cancelled()
-        })
-    }
-
-    /// Checks the tables again before they are rewritten, because the rewrite would give their
-    /// damage a checksum.
-    pub(crate) fn check_again(&self) -> Result<(), ShardError> {
-        self.env
-            .audit_with(&mut |audit| audit.listing(|_, _| false).run(&TABLE_NAMES).map(drop))?;
-        check_tables(&self.env, &self.path, VerifyPhase::default())
-    }
-}
-
 /// Compares the tables with their checksum. Without one, it verifies them from the phase `from` on.
-pub(super) fn check_tables(
+pub(crate) fn check_tables(
     env: &ShardEnv,
     path: &Path,
     from: VerifyPhase,
@@ -151,7 +110,7 @@ pub(super) fn check_tables(
 }
 
 /// Verifies the tables against each other from the phase `from` on, and logs the first problem.
-fn tables_agree(
+pub(crate) fn tables_agree(
     env: &ShardEnv,
     path: &Path,
     from: VerifyPhase,
@@ -188,7 +147,7 @@ fn has_all_blocks(
 }
 
 /// Whether an entry of a table is anything but a block of a run.
-pub(super) fn is_no_block(table: &[u8], key: &[u8]) -> bool {
+pub(crate) fn is_no_block(table: &[u8], key: &[u8]) -> bool {
     table != RUNS_TABLE || BlockKey::decode(key).is_none_or(|key| key.series == 0)
 }
 

@@ -6,11 +6,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_protocol::{boxed, id::ShardId};
 use tokio::time::sleep;
 
-use super::{registry::UnusedShard, slot::ShardStateSlot};
-use crate::{ShardStore, StoreState, executor::Stopped, lmdb};
+use crate::{StoreState, lmdb, store::registry::UnusedShard};
 
 /// The time between two *sweeps*, the regular searches for unused shards.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
@@ -41,26 +39,7 @@ pub(crate) async fn close_unused(store: Arc<StoreState>) {
     }
 }
 
-impl ShardStore {
-    /// Closes a shard after one-time work on it; see [`StoreState::close_unwritten`].
-    #[boxed]
-    pub async fn close_unwritten(&self, shard: ShardId) -> Result<(), Stopped> {
-        let Some(slot) = self.inner.slot(shard) else { return Ok(()) };
-        let inner = Arc::clone(&self.inner);
-        self.inner.executor.run(move || inner.close_unwritten(&slot)).await
-    }
-}
-
 impl StoreState {
-    /// Closes a shard at once, unless it is in use or has rows to fold. A shard that is open for
-    /// writing takes up to 2 MiB, so work that passes through many shards cannot leave them to the
-    /// next sweep.
-    pub(crate) fn close_unwritten(&self, slot: &ShardStateSlot) {
-        if slot.fresh().first().is_none() {
-            self.open.close_idle(slot.id);
-        }
-    }
-
     /// Ages the caches of reads, and closes the shards that have been unused for long enough.
     fn sweep(&self) {
         if let Some(reads) = self.read_memory.get() {
@@ -81,7 +60,7 @@ impl StoreState {
 
     /// Whether an unused shard should be closed now.
     fn is_due(&self, unused: &UnusedShard) -> bool {
-        let is_over = || self.slot(unused.id).is_some_and(|slot| slot.is_over());
+        let is_over = || self.slot(unused.id).is_some_and(|slot| slot.backlog.is_over());
         let is_costly = unused.is_writable || unused.is_large;
         // If a shard gets little data, closing it between its folds would write as much as the
         // folds do.

@@ -9,15 +9,18 @@
 use std::path::Path;
 
 use super::{
-    ShardEnv, VerifyPhase, VerifyProgress, VerifyReport,
+    VerifyPhase, VerifyProgress,
     precheck::{check_tables, damaged, is_no_block, open_closed},
+    report::VerifyReport,
     runs::RunsCheck,
     tables::IdsCheck,
 };
 use crate::{
     error::ShardError,
-    format::state::{self, StateRecord},
-    store::handle::{OpenShard, new_page_checksums},
+    format::{
+        state::{self, StateRecord},
+        tables::{ShardEnv, new_page_checksums},
+    },
 };
 
 /// Checks the blocks of all live runs, one *page* of about 1 MiB at a time.
@@ -41,15 +44,6 @@ impl BlockCheck {
     /// The end of the furthest block that was checked, as an offset in the file.
     pub(crate) const fn furthest_offset(&self) -> u64 {
         self.0.furthest_offset
-    }
-}
-
-impl OpenShard {
-    /// Checks the pages and the tables of a file that is about to be sent. A [`BlockCheck`] must
-    /// follow.
-    pub(crate) fn check_for_image(&self) -> Result<(), ShardError> {
-        self.audit()?;
-        check_tables(&self.env, &self.path, VerifyPhase::Ids(IdsCheck::default()))
     }
 }
 
