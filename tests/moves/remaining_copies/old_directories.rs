@@ -100,7 +100,20 @@ fn a_surplus_copy_does_not_count_again_while_the_damaged_owner_refuses_the_fence
         let (mut scene, _) = beside_old_directory(2, TWO, 4824).await;
         scene.rot(TWO);
         scene.release_unread(ONE, true).await;
-        wait_until("the kept copy", async || scene.notices().await.contains("copy_kept")).await;
+        wait_for("the kept copy", Duration::from_secs(30), async || {
+            let notices = scene.notices().await;
+            if notices.contains("copy_kept") {
+                return Ok(());
+            }
+            let map = scene.client.map();
+            Err(format!(
+                "{notices}; owners {:?}; {:?}; {:?}",
+                scene.owners(),
+                map.moves,
+                map.not_whole
+            ))
+        })
+        .await;
         sleep(Duration::from_secs(2)).await;
         assert_eq!(scene.owners(), [TWO]);
         scene.cluster.finish().await;
