@@ -33,7 +33,6 @@ const EXEMPT: &[(&str, &str)] = &[
     ("client/backup/src/directory/lock.rs", "locks, and the drafts of those streams"),
     ("client/import/src/checkpoints.rs", "appends lines whose loss is harmless"),
     ("client/import/src/state.rs", "appends lines whose loss is harmless"),
-    ("client/influx-files/src/platform.rs", "a temporary file without a name"),
     (
         "client/loader/src/rejects.rs",
         "a stream that may be a pipe, synced at checkpoints and at the end",

@@ -466,7 +466,7 @@ fn a_holder_that_is_silent_does_not_hold_up_what_another_one_says() {
 /// The client must not wait for a removed holder, and must not compare an owner with a node that
 /// has left.
 #[test]
-fn a_holder_that_was_removed_is_told_until_the_batch_was_sent_again() {
+fn a_holder_that_was_removed_is_named_until_the_owner_has_the_batch() {
     simulated(async {
         let ledger = Ledger::new();
         // A comparison would bring the batch without a resend.
@@ -490,10 +490,17 @@ fn a_holder_that_was_removed_is_told_until_the_batch_was_sent_again() {
         client.admin().change_metadata(Change::LeaveNode { node: *holder }).await.unwrap();
         owner_lacks(&client, &receipt, five, Lacking::HolderGone { holder: *holder }).await;
 
-        cluster.restart(five).await;
+        // The node returns, but cannot yet fetch the batch from the other owners.
         let left: Vec<NodeId> = cluster.ids().into_iter().filter(|id| id != holder).collect();
-        wait_healthy(&client, &left).await;
+        for other in left.iter().filter(|id| **id != five) {
+            cluster.net().partition(host(*other), host(five));
+        }
+        cluster.restart(five).await;
+        cluster.wait_up(&client, &left).await;
         owner_lacks(&client, &receipt, five, Lacking::HolderGone { holder: *holder }).await;
+
+        cluster.net().heal_all();
+        wait_healthy(&client, &left).await;
         let again = WriteOptions { version: Some(receipt.version), ..all };
         write(&client, "db", &[sample(1, 0)], &again, &ledger).await.unwrap();
         assert_eq!(ask(&client, &receipt, 60).await.0, Ok(()));

@@ -56,11 +56,18 @@ impl SmallDisk {
     pub fn leave(&self, bytes: u64) {
         self.wait_for_deleted_files();
         let file = self.empty_ballast();
-        let stat = rustix::fs::statvfs(self.path()).unwrap();
-        let room = (stat.f_bavail * stat.f_frsize).saturating_sub(bytes);
-        let flags = rustix::fs::FallocateFlags::empty();
-        if room > 0 {
-            rustix::fs::fallocate(&file, flags, 0, room).unwrap();
+        loop {
+            let stat = rustix::fs::statvfs(self.path()).unwrap();
+            let room = (stat.f_bavail * stat.f_frsize).saturating_sub(bytes);
+            if room == 0 {
+                return;
+            }
+
+            match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, room) {
+                // A running node has taken some of the room meanwhile.
+                Err(rustix::io::Errno::NOSPC) => file.set_len(0).unwrap(),
+                result => return result.unwrap(),
+            }
         }
     }
 
