@@ -10,9 +10,13 @@
 //! leader checks and appends under one lock. It knows the revocations that it has appended itself,
 //! and first applies all entries that it has inherited from earlier leaders.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::error::ClientWriteError;
+use openraft::{
+    async_runtime::WatchReceiver,
+    errors::{ClientWriteError, ForwardReason, ForwardToLeader},
+    impls::ProgressResponder,
+};
 use quorate_certs::Serial;
 use quorate_protocol::{
     change::{Change, Outcome},
@@ -25,7 +29,8 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     Meta, MetaError,
-    command::{LogCommand, MetaRaft},
+    command::{LogCommand, MetaRaft, Types},
+    metrics::Observe,
     state, stopped,
 };
 
@@ -111,7 +116,8 @@ impl Meta {
         command: LogCommand,
         deadline: Instant,
     ) -> Result<Proposed, MetaError> {
-        let committed = tokio::time::timeout_at(deadline, self.append_checked(raft, command));
+        let committed =
+            tokio::time::timeout_at(deadline, self.append_when_confirmed(raft, command));
         tokio::select! {
             biased;
             committed = committed => committed.map_err(|_| MetaError::Deadline)?,
@@ -120,11 +126,34 @@ impl Meta {
         }
     }
 
-    async fn append_checked(
+    /// openraft appends nothing unless a majority has answered within an election timeout. A leader
+    /// that is new, or whose followers are slow, waits here for the next answer.
+    async fn append_when_confirmed(
         &self,
         raft: &MetaRaft,
         command: LogCommand,
     ) -> Result<Proposed, MetaError> {
+        loop {
+            let answered = raft.observe(|now| now.last_quorum_acked);
+            if let Some(proposed) = self.append_checked(raft, command.clone()).await? {
+                return Ok(proposed);
+            }
+
+            let news = raft.reaches(|now| now.last_quorum_acked != answered);
+            let _ =
+                tokio::time::timeout(Duration::from_millis(self.config.heartbeat_ms), news).await;
+            if self.lease_has_expired() {
+                return Err(MetaError::NoLeader);
+            }
+        }
+    }
+
+    /// Returns `None` if nothing was appended, for lack of a recent answer from a majority.
+    async fn append_checked(
+        &self,
+        raft: &MetaRaft,
+        command: LogCommand,
+    ) -> Result<Option<Proposed>, MetaError> {
         if command.change.required_minor() > self.level() {
             // Even a refused command would keep nodes of earlier versions from reading the log. So
             // try it on a copy of the map first, and append it only if it is accepted.
@@ -133,7 +162,7 @@ impl Meta {
             let index = map.index;
             let outcome = state::apply(&mut map, index.0 + 1, &command);
             if matches!(outcome, Outcome::Refused { .. }) {
-                return Ok(Proposed { index, outcome });
+                return Ok(Some(Proposed { index, outcome }));
             }
         }
 
@@ -142,34 +171,55 @@ impl Meta {
         // from there again.
         let author = Author::current();
         let revoked = revoked_by(&command.change);
-        let (answer, is_first) = if author.is_none() && revoked.is_none() {
-            (raft.client_write_ff(command).await, false)
+        let (responder, answer) = ProgressResponder::complete_only();
+        let (sent, is_first) = if author.is_none() && revoked.is_none() {
+            (raft.client_write_ff(command, Some(responder)).await, false)
         } else {
             let mut term_state = self.settled_lead(raft).await?;
             if let Some(author) = author {
                 author.check(&self.map(), |serial| term_state.revoked.contains(serial))?;
             }
             let is_first = revoked.clone().is_some_and(|serial| term_state.revoked.insert(serial));
-            (raft.client_write_ff(command).await, is_first)
+            (raft.client_write_ff(command, Some(responder)).await, is_first)
         };
 
-        match answer.map_err(|error| stopped(&error))?.await {
-            Ok(Ok(response)) => {
-                let index = MetaIndex(response.data.index);
-                let outcome = response.data.outcome;
-                let has_failed = is_first && matches!(outcome, Outcome::Refused { .. });
-                if let Some(serial) = revoked.filter(|_| has_failed) {
-                    self.append_lock.0.lock().await.revoked.remove(&serial);
-                }
-                Ok(Proposed { index, outcome })
-            }
-            Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(match to.leader_id {
-                Some(id) => MetaError::Forward { leader: self.peer(id, to.leader_node.as_ref()) },
-                None => MetaError::NoLeader,
+        sent.map_err(|error| stopped(&error))?;
+        let Ok(answer) = answer.await else {
+            return Err(MetaError::Stopped(self.failure().unwrap_or("shut down".to_owned())));
+        };
+        let proposed = match answer {
+            Ok(response) => Some(Proposed {
+                index: MetaIndex(response.data.index),
+                outcome: response.data.outcome,
             }),
-            Ok(Err(other)) => Err(MetaError::Stopped(other.to_string())),
-            Err(_) => Err(MetaError::Stopped(self.failure().unwrap_or("shut down".to_owned()))),
+            Err(ClientWriteError::ForwardToLeader(to))
+                if to.reason == ForwardReason::LeaseExpired =>
+            {
+                None
+            }
+            Err(ClientWriteError::ForwardToLeader(to)) => {
+                return Err(self.forward(&to).unwrap_or(MetaError::NoLeader));
+            }
+            // Another node may still have the command and commit it. Every change can be repeated,
+            // so the new leader may be asked, but `NoLeader` would deny that it was proposed.
+            Err(ClientWriteError::LogEntryDiscarded(to)) => {
+                return Err(self.forward(&to).unwrap_or(MetaError::Deadline));
+            }
+            Err(other) => return Err(MetaError::Stopped(other.to_string())),
+        };
+
+        // A revocation that was not appended stays noted, because a repeat of it may be by now.
+        let is_refused = |proposed: &Proposed| matches!(proposed.outcome, Outcome::Refused { .. });
+        let has_failed = proposed.as_ref().is_some_and(is_refused);
+        if let Some(serial) = revoked.filter(|_| is_first && has_failed) {
+            self.append_lock.0.lock().await.revoked.remove(&serial);
         }
+        Ok(proposed)
+    }
+
+    /// The error that names the leader to ask instead, if one is known.
+    fn forward(&self, to: &ForwardToLeader<Types>) -> Option<MetaError> {
+        Some(MetaError::Forward { leader: self.peer(to.leader_id?, to.leader_node.as_ref()) })
     }
 
     /// Takes the lock once this leader has applied all entries that it has inherited from earlier
@@ -185,8 +235,7 @@ impl Meta {
                 let now = metrics.borrow_and_update();
                 now.running_state.as_ref().map_err(stopped)?;
                 if !now.state.is_leader() {
-                    let voted = now.vote.leader_id().voted_for();
-                    let other = voted.filter(|id| now.vote.is_committed() && *id != now.id);
+                    let other = now.current_leader.filter(|id| *id != now.id);
                     let members = now.membership_config.membership();
                     let leader =
                         other.and_then(|id| Some(self.peer(id, Some(members.get_node(&id)?))));

@@ -4,8 +4,13 @@
 //! time, so applying it is deterministic. Commands are stored in logs on disk, so their encoding is
 //! only ever extended at the end (vectors in `docs/spec/metadata.md`).
 
+use std::fmt;
+
+use openraft::type_config::alias;
 use quorate_protocol::change::{Change, Outcome};
 use serde::{Deserialize, Serialize};
+
+use super::machine::MapStateMachine;
 
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,6 +19,13 @@ pub(super) struct LogCommand {
     pub(super) at_ns: u64,
     /// The proposed change.
     pub(super) change: Change,
+}
+
+/// openraft's traces show this. It omits the change, which may be large or hold a secret's hash.
+impl fmt::Display for LogCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "command of {} ns", self.at_ns)
+    }
 }
 
 /// The result of applying an entry. Raft's own entries give [`Outcome::Done`].
@@ -32,13 +44,15 @@ openraft::declare_raft_types!(
         R = AppliedEntry,
         NodeId = u64,
         Node = openraft::BasicNode,
-        SnapshotData = Vec<u8>
+        LeaderId = LeaderId,
 );
 
-pub(super) type MetaRaft = openraft::Raft<Types>;
-pub(super) type MetaLogEntry = openraft::Entry<Types>;
-pub(super) type LogId = openraft::LogId<u64>;
-pub(super) type TermVote = openraft::Vote<u64>;
-pub(super) type RaftMembership = openraft::StoredMembership<u64, openraft::BasicNode>;
-pub(super) type SnapshotMeta = openraft::SnapshotMeta<u64, openraft::BasicNode>;
-pub(super) type StorageError = openraft::StorageError<u64>;
+/// Leaders are ordered by term and then by node id, so two candidates of one term cannot tie.
+pub(super) type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
+pub(super) type MetaRaft = openraft::Raft<Types, MapStateMachine>;
+pub(super) type MetaLogEntry = alias::EntryOf<Types>;
+pub(super) type LogId = alias::LogIdOf<Types>;
+pub(super) type TermVote = openraft::Vote<LeaderId>;
+pub(super) type RaftMembership = alias::StoredMembershipOf<Types>;
+pub(super) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
+pub(super) type Snapshot = alias::SnapshotOf<Types, Vec<u8>>;

@@ -16,8 +16,8 @@ const ELECTION_SLOTS: u64 = 5;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct MetaConfig {
-    /// How often the leader sends a heartbeat, and how long one of its messages may take, in ms.
-    /// Default 250. Less detects a dead leader sooner, but wakes idle nodes more often.
+    /// How often the leader sends a heartbeat, in ms. Default 250. Less detects a dead leader
+    /// sooner, but wakes idle nodes more often.
     pub heartbeat_ms: u64,
     /// Shortest election timeout in ms. Default 1,500, at least three times `heartbeat_ms`. A voter
     /// campaigns after two timeouts without a leader.
@@ -144,6 +144,15 @@ impl MetaConfig {
             replication_lag_threshold: self.lag_threshold,
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_after),
             max_in_snapshot_log_to_keep: self.log_keep,
+            // A follower whose directory is lost or restored has less than it has acknowledged.
+            allow_log_reversion: Some(true),
+            // `ElectionTimer` switches elections on.
+            enable_elect: false,
+            // A former leader would campaign before openraft has published its state. On a full
+            // disk it would never get that far, and no read could confirm the map.
+            enable_leader_restore: Some(false),
+            // `membership::reconcile` lets such a leader step down, without openraft's transfer.
+            removed_leader_step_down: openraft::StepDownPolicy::Never,
             ..openraft::Config::default()
         }
     }

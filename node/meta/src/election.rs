@@ -1,9 +1,9 @@
 //! Makes sure that voters campaign in time, and that elections end.
 //!
 //! After openraft has seen a peer with a newer log, it makes the node wait two more election
-//! timeouts, until its next campaign. The node may have caught up long before that. So if a voter
-//! has followed a leader, and then hears from no leader for its lease plus its timeout, this module
-//! starts its campaign, one tick later than openraft normally would.
+//! timeouts, although that peer may be gone by then. So if a voter has followed a leader, and then
+//! hears from no leader for its lease plus its timeout, this module starts its campaign, shortly
+//! after openraft normally would.
 //!
 //! The timeouts of openraft are fixed. A candidate that cannot win may therefore always campaign
 //! just before one that could, and each of its vote requests resets the timers of the voters that
@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{MetaConfig, Ticks, command::MetaRaft};
+use super::{MetaConfig, Ticks, command::MetaRaft, metrics::Observe};
 
 /// The time when this node last heard from a leader, and the flags that keep it from campaigning.
 pub(super) struct ElectionTimer {
@@ -40,6 +40,8 @@ pub(super) struct ElectionTimer {
     is_led: AtomicBool,
     /// The node is unhealthy or slow, and leaves leadership to the others (see `resign.rs`).
     has_resigned: AtomicBool,
+    /// The node waits for its disk, or has resigned ([`super::stall`]).
+    is_paused: AtomicBool,
     /// The node follows a leader, and has not found out that the others miss it too
     /// ([`super::pre_vote`]).
     is_loyal: AtomicBool,
@@ -47,14 +49,15 @@ pub(super) struct ElectionTimer {
 
 impl ElectionTimer {
     pub(super) fn new() -> Self {
-        let [is_held, is_isolated, is_led, has_resigned, is_loyal] =
-            [false; 5].map(AtomicBool::new);
+        let [is_held, is_isolated, is_led, has_resigned, is_paused, is_loyal] =
+            [false; 6].map(AtomicBool::new);
         Self {
             silent_since: Mutex::new(Instant::now()),
             is_held,
             is_isolated,
             is_led,
             has_resigned,
+            is_paused,
             is_loyal,
         }
     }
@@ -78,6 +81,10 @@ impl ElectionTimer {
         self.has_resigned.store(has_resigned, Ordering::Relaxed);
     }
 
+    pub(super) fn pause(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, Ordering::Relaxed);
+    }
+
     pub(super) fn is_loyal(&self) -> bool {
         self.is_loyal.load(Ordering::Relaxed)
     }
@@ -85,13 +92,18 @@ impl ElectionTimer {
     /// Sets `is_loyal`. If that changes, openraft's election timer is switched on or off to match.
     pub(super) fn set_loyal(&self, raft: &MetaRaft, is_loyal: bool) {
         if self.is_loyal.swap(is_loyal, Ordering::Relaxed) != is_loyal {
-            raft.runtime_config().elect(self.may_campaign());
+            self.apply_to(raft);
         }
+    }
+
+    /// Switches openraft's election timer on if this node may campaign, and otherwise off.
+    pub(super) fn apply_to(&self, raft: &MetaRaft) {
+        raft.runtime_config().elect(self.may_campaign());
     }
 
     /// Whether this node may campaign without being asked to.
     pub(super) fn may_campaign(&self) -> bool {
-        !self.is_held() && !self.is_loyal()
+        !self.is_held() && !self.is_loyal() && !self.is_paused.load(Ordering::Relaxed)
     }
 
     /// Whether a leader has sent anything since the node has started.
@@ -126,14 +138,13 @@ pub(super) async fn watch(
     cancel: CancellationToken,
 ) {
     let timeout = config.raft(node).election_timeout_max;
-    // The library checks its timers every one and a half heartbeats.
+    // openraft's own timer comes first.
     let limit = Duration::from_millis(2 * timeout + config.heartbeat_ms * 3 / 2);
 
     // The number of heartbeat ticks in two election timeouts.
     let election_ticks = 2 * timeout / config.heartbeat_ms.max(1);
 
     let mut timer = ticks.every(Duration::from_millis(config.heartbeat_ms));
-    let metrics = raft.metrics();
     let mut vote = None;
 
     // The number of ticks for which there has been no leader.
@@ -146,14 +157,15 @@ pub(super) async fn watch(
             () = timer.tick() => {}
         }
 
-        let now = metrics.borrow().clone();
+        let now = raft.observe(Clone::clone);
+        // The stored vote of a former leader is committed, but that node does not lead any more.
+        let is_led = now.current_leader.is_some();
         if vote != Some(now.vote) {
             vote = Some(now.vote);
             election_timer.note();
             // After a start, the leader of the stored vote may not have dialled this node yet.
-            election_timer.set_loyal(&raft, now.vote.is_committed() && !now.state.is_leader());
+            election_timer.set_loyal(&raft, is_led && !now.state.is_leader());
         }
-        let is_led = now.vote.is_committed();
         if !is_led || now.state.is_leader() {
             election_timer.set_loyal(&raft, false);
         }
@@ -168,7 +180,7 @@ pub(super) async fn watch(
         if (silent || undecided) && votes && election_timer.may_campaign() {
             election_timer.note();
             tracing::info!("no metadata leader for {limit:?}; starting an election");
-            if raft.trigger().elect().await.is_err() {
+            if raft.trigger().elect(false).await.is_err() {
                 return;
             }
         }

@@ -7,15 +7,10 @@
 //! recovery is one transaction, and a second attempt finds it done. It runs while a node starts,
 //! before Raft does.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Range,
-    path::Path,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, ops::Range, path::Path, sync::Arc};
 
 use heed::RwTxn;
-use openraft::{BasicNode, CommittedLeaderId, EntryPayload};
+use openraft::{BasicNode, EntryPayload};
 use quorate_protocol::{
     boxed,
     definition::{Definition, LostAccess, Recovered},
@@ -26,12 +21,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Meta, MetaError, Stored,
-    command::{LogId, MetaLogEntry, RaftMembership, TermVote},
+    command::{LeaderId, LogId, MetaLogEntry, RaftMembership, TermVote},
     error::StoreError,
     former::last_entry,
     inspect,
     log::{PURGED_KEY, VOTE_KEY},
     machine::{APPLIED_KEY, MEMBERSHIP_KEY, MapStateMachine},
+    metrics::Observe,
     rows, state,
     store::{LEVEL_KEY, MetaTables, unseal},
 };
@@ -86,7 +82,7 @@ impl Meta {
     /// The end of this node's metadata log, or `None` if Raft is not running.
     pub fn end(&self) -> Option<End> {
         let (_, raft) = self.raft.get()?;
-        let now = raft.metrics().borrow().clone();
+        let now = raft.observe(Clone::clone);
         now.running_state.ok()?;
         let last = self.store().ok()?.record_cache.get().last?;
         Some(End {
@@ -100,10 +96,8 @@ impl Meta {
 
     /// The voters, as far as this node knows. There are two lists during a change of voters.
     pub fn electorate(&self) -> Vec<Vec<NodeId>> {
-        let Some((_, raft)) = self.raft.get() else { return Vec::new() };
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow();
-        let configs = metrics.membership_config.membership().get_joint_config();
+        let Some(members) = self.membership() else { return Vec::new() };
+        let configs = members.membership().get_joint_config();
         configs.iter().map(|ids| ids.iter().copied().map(NodeId).collect()).collect()
     }
 
@@ -188,9 +182,9 @@ fn go_on(
 
     // Store the state as if Raft had applied and purged its log up to the new index, in a new term.
     term += 1;
-    let at = LogId::new(CommittedLeaderId::new(term, node), map.index.0);
+    let at = LogId::new(LeaderId { term, node_id: node }, map.index.0);
     let nodes = BTreeMap::from([(node, BasicNode::new(addr))]);
-    let members = openraft::Membership::new(vec![BTreeSet::from([node])], nodes);
+    let members = openraft::Membership::from(nodes);
     rows::replace(store, txn, &map)?;
     store.log.clear(txn)?;
     store.put(txn, GAPS_KEY, &gaps)?;
@@ -199,7 +193,7 @@ fn go_on(
     store.put(txn, MEMBERSHIP_KEY, &RaftMembership::new(Some(at), members))?;
     store.put(txn, PURGED_KEY, &at)?;
 
-    // This node is the only voter, so it can lead without an election.
+    // This node is the only voter, so it elects itself as soon as it starts.
     store.put(txn, VOTE_KEY, &TermVote::new_committed(term, node))
 }
 
@@ -231,7 +225,7 @@ fn successor_next_ids(from: NextIds, cluster: ClusterId) -> NextIds {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::{collections::BTreeSet, time::Duration};
 
     use bytes::Bytes;
     use quorate_protocol::change::{Change, PolicySpec};
@@ -296,7 +290,7 @@ mod tests {
         let last = store.record_cache.get().last.unwrap().unwrap();
         let one = BTreeSet::from([1]);
         let three = BTreeSet::from([1, 2, 3]);
-        let joint = openraft::Membership::new(vec![one, three], BTreeMap::<u64, BasicNode>::new());
+        let joint = openraft::Membership::new_with_defaults(vec![one, three], []);
         let command = LogCommand { at_ns: 1, change: database("late") };
         let payloads = [EntryPayload::Membership(joint), EntryPayload::Normal(command)];
         meta.shutdown().await;

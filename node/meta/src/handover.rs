@@ -1,11 +1,11 @@
 //! Leadership transfer: another voter becomes the leader before the current one stops or loses its
 //! vote.
 //!
-//! openraft cannot transfer leadership, and a voter refuses every candidate while its leader's
-//! lease lasts. So the leader blocks new proposals, waits until a voter has its whole log, and asks
-//! that voter to stand for election ([`super::RaftTransport::stand`]). The successor first
-//! announces the vote that it is about to request, because a voter that accepts any higher vote
-//! gives up the lease.
+//! openraft's own transfer needs a message that the protocol lacks, and a voter refuses every
+//! candidate while its leader's lease lasts. So the leader blocks new proposals, waits until a
+//! voter has its whole log, and asks that voter to stand for election
+//! ([`super::RaftTransport::stand`]). The successor first announces the vote that it is about to
+//! request, because a voter that accepts any higher vote gives up the lease.
 //!
 //! Invariants: votes are accepted and persisted by openraft's own rules, which never return to a
 //! lower vote. A leader is elected as always, by a majority whose logs are no longer than its own,
@@ -23,8 +23,9 @@ use tokio::time::{Instant, timeout_at};
 use super::{
     MetaError, Peer,
     command::TermVote,
+    metrics::{MetaRaftMetrics, Observe},
     quorum::{decides, majority},
-    raft_control::{MetaRaftMetrics, RaftControl},
+    raft_control::RaftControl,
 };
 
 /// How a handover ended.
@@ -79,9 +80,8 @@ impl RaftControl {
 
     /// Waits until a follower has all of this leader's log.
     async fn has_all(&self, id: u64, deadline: Instant) -> bool {
-        let mut metrics = self.raft.metrics();
         let has = |now: &MetaRaftMetrics| matched(now, id) >= now.last_log_index;
-        matches!(timeout_at(deadline, metrics.wait_for(has)).await, Ok(Ok(_)))
+        timeout_at(deadline, self.raft.reaches(has)).await.unwrap_or(false)
     }
 
     /// Asks a voter to stand for election, and returns whether another node leads by the deadline.
@@ -101,10 +101,9 @@ impl RaftControl {
             }
             Err(_) => return false,
         }
-        let mut metrics = self.raft.metrics();
         let other =
             |now: &MetaRaftMetrics| now.current_leader.is_some_and(|leader| leader != self.node);
-        matches!(timeout_at(deadline, metrics.wait_for(other)).await, Ok(Ok(_)))
+        timeout_at(deadline, self.raft.reaches(other)).await.unwrap_or(false)
     }
 
     /// Stands for election at once, if `leader` leads this node in `term` and asks for it.
@@ -136,7 +135,7 @@ impl RaftControl {
             leader = leader.0,
             "the metadata leader asked this node to take over; starting an election"
         );
-        let elected = self.raft.trigger().elect().await;
+        let elected = self.raft.trigger().elect(false).await;
         elected.map_err(|error| super::stopped(&error))
     }
 }

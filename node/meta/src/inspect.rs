@@ -139,6 +139,14 @@ impl InspectedRecords {
             let is_used = self.has_log || !self.rows.is_empty();
             return Ok(if is_used { Stored::Damaged(IDENTITY_KEY) } else { Stored::Nothing });
         };
+
+        // Releases up to 0.1.11 purge the log while they install a snapshot, so a crash can leave
+        // entries in neither. Raft cannot start from that.
+        let applied = self.get::<Option<LogId>>(APPLIED_KEY)?.flatten();
+        if applied < self.get::<LogId>(PURGED_KEY)? {
+            return Err(StoreError::Corrupt { what: "start of the log" });
+        }
+
         let map = rows::assemble(self.rows.iter().map(|(key, row)| Ok((&key[..], &row[..]))))?;
         let votes_alone = votes_alone(&self.get(MEMBERSHIP_KEY)?.unwrap_or_default(), node);
         Ok(Stored::Intact(Box::new(Intact { node, map, votes_alone })))

@@ -23,9 +23,10 @@ use super::{
     MetaConfig,
     command::TermVote,
     election::ElectionTimer,
-    network::announcement,
+    metrics::{MetaRaftMetrics, Observe, since_majority_answered},
     quorum::decides,
-    raft_control::{MetaRaftMetrics, RaftControl},
+    raft_control::RaftControl,
+    serve::take_vote,
     stall::DiskStallTracker,
 };
 
@@ -41,9 +42,7 @@ pub(super) fn has_expired(
     config: &MetaConfig,
 ) -> bool {
     // A new leader has had no answer yet, so its silence counts from its election.
-    let silence = metrics
-        .millis_since_quorum_ack
-        .map_or_else(|| election_timer.silence(), Duration::from_millis);
+    let silence = since_majority_answered(metrics).unwrap_or_else(|| election_timer.silence());
     metrics.state.is_leader() && silence >= Duration::from_millis(2 * config.election_timeout_ms)
 }
 
@@ -60,7 +59,7 @@ pub(super) async fn watch(
             // While the disk is stalled, Raft's timers stand still, and no vote can be stored.
             if !stall.is_on()
                 && !stall.has_resigned()
-                && has_expired(&control.raft.metrics().borrow(), &election_timer, &control.config)
+                && control.raft.observe(|now| has_expired(now, &election_timer, &control.config))
             {
                 step_down_unless_confirmed(&control, &election_timer).await;
             }
@@ -79,7 +78,7 @@ async fn step_down_unless_confirmed(control: &RaftControl, election_timer: &Elec
     let before = control.metrics();
     let configs = before.membership_config.membership().get_joint_config();
     let is_majority = |up: &BTreeSet<u64>| decides(configs, up);
-    // A follower that is being sent a snapshot gets no heartbeats, but it answers this.
+    // Heartbeats may have been delayed by this node itself, for example while it was suspended.
     if is_majority(&control.up(is_majority).await) || control.metrics().vote != before.vote {
         return;
     }
@@ -91,9 +90,9 @@ async fn step_down_unless_confirmed(control: &RaftControl, election_timer: &Elec
     // The library has no call for stepping down, but it steps down when it sees a higher term.
     let higher = TermVote::new(before.current_term + 1, NO_NODE_ID);
     election_timer.isolate(true);
-    control.raft.runtime_config().elect(false);
+    election_timer.apply_to(&control.raft);
     // An error means that Raft has stopped, which `Meta::failure` reports.
-    let _ = control.raft.append_entries(announcement(higher)).await;
+    let _ = take_vote(&control.raft, higher).await;
 
     // Once a majority is connected again, its leader gets an election timeout to speak first.
     let mut alone_at = Instant::now();
@@ -109,5 +108,5 @@ async fn step_down_unless_confirmed(control: &RaftControl, election_timer: &Elec
         }
     }
     election_timer.isolate(false);
-    control.raft.runtime_config().elect(election_timer.may_campaign());
+    election_timer.apply_to(&control.raft);
 }

@@ -12,8 +12,8 @@
 //!   sends the changes of the map to its watchers, as far as `visibility` lets them see.
 //! - `store`, `rows`, `log` and `machine` keep the log and the map on disk. `inspect` checks the
 //!   file before it is opened, and `stall` waits while the disk is full.
-//! - `network`, `append` and `serve` carry Raft's messages, and `links` finds a way around a link
-//!   that does not work.
+//! - `network` and `serve` carry Raft's messages, `message` has their encodings, and `links` finds
+//!   a way around a link that does not work. `metrics` reads the state of Raft.
 //! - `membership` makes voters of the nodes that have joined. `raft_control` asks which voters are
 //!   up, and `quorum` decides which membership changes are then safe. `zone_spread` spreads the
 //!   votes over the zones, and `zone_advice` says when the loss of a zone would stop the cluster.
@@ -34,7 +34,6 @@
 //! randomness: each node has a fixed timeout, staggered by id (see [`MetaConfig`]), and a tie goes
 //! to the larger id.
 
-mod append;
 mod authors;
 mod command;
 mod config;
@@ -52,6 +51,8 @@ mod log;
 mod machine;
 mod map_history;
 mod membership;
+mod message;
+mod metrics;
 mod network;
 mod newest_time;
 mod position;
@@ -87,7 +88,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use openraft::{BasicNode, error::Fatal};
+use openraft::{BasicNode, errors::Fatal};
 use quorate_memory::MutexExt;
 use quorate_node_disk::{disk_watch, lmdb, ticks::Ticks};
 use quorate_protocol::{
@@ -106,7 +107,8 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use command::{LogCommand, MetaRaft};
+use command::{LogCommand, MetaRaft, RaftMembership, Types};
+use metrics::{MetaRaftMetrics, Observe};
 use store::MetaStore;
 
 #[doc(hidden)]
@@ -332,7 +334,7 @@ impl Meta {
     #[must_use]
     pub fn role(&self) -> RaftRole {
         use openraft::ServerState;
-        let state = self.raft.get().map(|(_, r)| r.metrics().borrow().state);
+        let state = self.observe(|now| now.state);
         match state {
             Some(ServerState::Leader) if self.has_resigned() => RaftRole::Follower,
             Some(ServerState::Leader) if !self.lease_has_expired() => RaftRole::Leader,
@@ -345,26 +347,22 @@ impl Meta {
     /// The term in which this node leads the group, if it does.
     #[must_use]
     pub fn leads(&self) -> Option<u64> {
-        let (_, raft) = self.raft.get()?;
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow();
-        (metrics.state.is_leader() && !self.has_resigned()).then_some(metrics.current_term)
+        let term = self.observe(|now| now.state.is_leader().then_some(now.current_term))?;
+        term.filter(|_| !self.has_resigned())
     }
 
     /// The current leader, as far as this node knows.
     #[must_use]
     pub fn leader(&self) -> Option<Peer> {
-        let (_, raft) = self.raft.get()?;
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow();
-        let id = metrics.current_leader?;
-        let node = metrics.membership_config.membership().get_node(&id);
-        Some(self.peer(id, node))
+        self.observe(|now| {
+            let id = now.current_leader?;
+            Some(self.peer(id, now.membership_config.membership().get_node(&id)))
+        })?
     }
 
     /// The leader that this node has last voted for or heard of, whether it can be asked or not.
     pub fn known_leader(&self) -> Option<NodeId> {
-        self.raft.get()?.1.metrics().borrow().current_leader.map(NodeId)
+        self.observe(|now| now.current_leader)?.map(NodeId)
     }
 
     /// Why this node has no usable leader, if it has none. Either it knows no leader, or it leads
@@ -379,17 +377,16 @@ impl Meta {
         if self.stall.is_on() {
             return Some("this node cannot write its metadata until its disk recovers");
         }
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow();
-        if metrics.current_leader.is_none() {
+        let now = raft.observe(Clone::clone);
+        if now.current_leader.is_none() {
             return Some("no leader is known: more than half of the voting nodes must be up");
         }
 
         // A follower waits this long before it campaigns: for the leader's lease, and then its
         // timeout.
-        let silence_limit_ms = 2 * self.config.election_timeout_ms;
-        if metrics.state != openraft::ServerState::Leader {
-            let silent = self.election_timer.silence() >= Duration::from_millis(silence_limit_ms);
+        let silence_limit = Duration::from_millis(2 * self.config.election_timeout_ms);
+        if !now.state.is_leader() {
+            let silent = self.election_timer.silence() >= silence_limit;
             return silent.then_some("the last known leader no longer answers");
         }
         if self.has_resigned() {
@@ -397,7 +394,8 @@ impl Meta {
                 "this node stepped down as metadata leader, and no new leader is known yet",
             );
         }
-        let answered = metrics.millis_since_quorum_ack.is_some_and(|ms| ms < silence_limit_ms);
+        let answered =
+            metrics::since_majority_answered(&now).is_some_and(|age| age < silence_limit);
         (!answered).then_some(
             "this node is the metadata leader, but cannot reach a majority of the voting nodes",
         )
@@ -413,7 +411,7 @@ impl Meta {
     pub fn hold_elections(&self, held: bool) {
         self.election_timer.hold(held);
         if let Some((_, raft)) = self.raft.get() {
-            raft.runtime_config().elect(self.election_timer.may_campaign());
+            self.election_timer.apply_to(raft);
         }
     }
 
@@ -421,31 +419,26 @@ impl Meta {
     /// one until the leader has dropped it.
     #[must_use]
     pub fn members(&self) -> Vec<NodeId> {
-        let Some((_, raft)) = self.raft.get() else { return Vec::new() };
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow();
-        metrics.membership_config.nodes().map(|(id, _)| NodeId(*id)).collect()
+        let Some(members) = self.membership() else { return Vec::new() };
+        members.nodes().map(|(id, _)| NodeId(*id)).collect()
     }
 
     /// The members of the map that do not follow the log yet, or should be voters and are not. The
     /// list is empty unless this node leads.
     #[must_use]
     pub fn unsettled(&self) -> Vec<NodeId> {
-        let Some((_, raft)) = self.raft.get() else { return Vec::new() };
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow();
-        if !metrics.state.is_leader() {
-            return Vec::new();
-        }
-        membership::unsettled(&self.map(), &metrics.membership_config, self.config.max_voters)
+        let led =
+            self.observe(|now| now.state.is_leader().then(|| Arc::clone(&now.membership_config)));
+        let Some(members) = led.flatten() else { return Vec::new() };
+        membership::unsettled(&self.map(), &members, self.config.max_voters)
     }
 
     /// The learner that is to take a vote from a fuller zone. Only the leader names one.
     #[must_use]
     pub fn incoming_voter(&self) -> Option<NodeId> {
         self.leads()?;
-        let (id, raft) = self.raft.get()?;
-        let members = Arc::clone(&raft.metrics().borrow().membership_config);
+        let id = self.node()?;
+        let members = self.membership()?;
         membership::incoming_voter(&self.map(), &members, id.0)
     }
 
@@ -454,12 +447,12 @@ impl Meta {
     #[must_use]
     pub fn zone_risk(&self) -> Option<String> {
         self.leads()?;
-        let (id, raft) = self.raft.get()?;
-        let members = Arc::clone(&raft.metrics().borrow().membership_config);
+        let id = self.node()?;
+        let members = self.membership()?;
         let voters = members.membership().get_joint_config().last()?;
         let votes = zone_advice::VoterConfig {
             voters: voters.iter().copied().map(NodeId).collect(),
-            leader: *id,
+            leader: id,
             max_voters: self.config.max_voters as usize,
         };
         zone_advice::zone_risk(&self.map(), &votes)
@@ -475,18 +468,16 @@ impl Meta {
     /// How far this node's log reaches, and how much of it the map includes.
     #[must_use]
     pub fn log(&self) -> LogEnd {
-        let Some((_, raft)) = self.raft.get() else { return LogEnd::default() };
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow();
-        LogEnd {
-            last: metrics.last_log_index.unwrap_or_default(),
-            applied: metrics.last_applied.map_or(0, |id| id.index),
-        }
+        let end = self.observe(|now| LogEnd {
+            last: now.last_log_index.unwrap_or_default(),
+            applied: now.last_applied.map_or(0, |id| id.index),
+        });
+        end.unwrap_or_default()
     }
 
     /// The Raft term of this node, which grows with every election.
     pub fn term(&self) -> u64 {
-        self.raft.get().map_or(0, |(_, raft)| raft.metrics().borrow().current_term)
+        self.observe(|now| now.current_term).unwrap_or(0)
     }
 
     /// Why the Raft group of this node has stopped by itself, if it has: what is on the disk is
@@ -494,11 +485,12 @@ impl Meta {
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         let (_, raft) = self.raft.get()?;
-        let metrics = raft.metrics();
-        let state = metrics.borrow().running_state.clone();
-        match state {
-            // Raft's task has ended without reporting an error.
-            Ok(()) if metrics.has_changed().is_err() => Some("its task has panicked".to_owned()),
+        let has_ended = raft.has_ended();
+        match raft.observe(|now| now.running_state.clone()) {
+            // Raft's task has ended without reporting an error, or because another task has.
+            Ok(()) | Err(Fatal::Stopped) if has_ended && !self.cancel.is_cancelled() => {
+                Some("its task has panicked".to_owned())
+            }
             Ok(()) | Err(Fatal::Stopped) => None,
             Err(error) => Some(error.to_string()),
         }
@@ -553,9 +545,18 @@ impl Meta {
     }
 
     fn lease_has_expired(&self) -> bool {
-        self.raft.get().is_some_and(|(_, raft)| {
-            lease::has_expired(&raft.metrics().borrow(), &self.election_timer, &self.config)
-        })
+        self.observe(|now| lease::has_expired(now, &self.election_timer, &self.config))
+            .unwrap_or(false)
+    }
+
+    /// Reads the state of Raft, once it has started.
+    fn observe<T>(&self, read: impl FnOnce(&MetaRaftMetrics) -> T) -> Option<T> {
+        self.raft.get().map(|(_, raft)| raft.observe(read))
+    }
+
+    /// The newest members in this node's log, once Raft has started.
+    fn membership(&self) -> Option<Arc<RaftMembership>> {
+        self.observe(|now| Arc::clone(&now.membership_config))
     }
 
     /// The part of `map_size` that the file has taken. LMDB never gives any of it back.
@@ -608,6 +609,6 @@ impl Drop for Meta {
     }
 }
 
-fn stopped(error: &Fatal<u64>) -> MetaError {
+fn stopped(error: &Fatal<Types>) -> MetaError {
     MetaError::Stopped(error.to_string())
 }

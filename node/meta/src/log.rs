@@ -7,17 +7,18 @@
 
 use std::{
     fmt::Debug,
+    io,
     ops::{Bound, RangeBounds, RangeInclusive},
 };
 
 use heed::{PutFlags, RoTxn};
 use openraft::{
-    LogState, OptionalSend, RaftLogReader, StorageIOError,
-    storage::{LogFlushed, RaftLogStorage},
+    LogState, OptionalSend, RaftLogReader,
+    storage::{IOFlushed, RaftLogStorage},
 };
 
 use super::{
-    command::{LogId, MetaLogEntry, StorageError, TermVote, Types},
+    command::{LogId, MetaLogEntry, TermVote, Types},
     error::StoreError,
     store::{MetaStore, MetaTables, seal, unseal},
 };
@@ -33,16 +34,6 @@ pub(super) struct RaftLogStore {
     store: MetaStore,
     /// Bytes of entries after which a limited read ends.
     read_bytes: usize,
-    /// See [`RaftLogStore::resigned`].
-    resigned: Option<u64>,
-}
-
-fn read_error(error: StoreError) -> StorageError {
-    StorageIOError::read_logs(&error).into()
-}
-
-fn write_error(error: StoreError) -> StorageError {
-    StorageIOError::write_logs(&error).into()
 }
 
 type LogIndexRange = (Bound<u64>, Bound<u64>);
@@ -75,25 +66,13 @@ fn entries(
 
 impl RaftLogStore {
     pub(super) fn new(store: MetaStore, read_bytes: usize) -> Self {
-        Self { store, read_bytes, resigned: None }
-    }
-
-    /// Makes `read_vote` report an election that `node` has won as one that it has only begun, so
-    /// that the node must be elected again. Raft would otherwise resume leading without asking the
-    /// others, although the directory may be an old copy that lacks entries of that very term.
-    pub(super) fn resigned(self, node: u64) -> Self {
-        Self { resigned: Some(node), ..self }
+        Self { store, read_bytes }
     }
 
     /// Entries of `range` in order until `limit` bytes are reached; at least one if there is one.
-    #[expect(clippy::result_large_err, reason = "openraft requires this error type")]
-    async fn read(
-        &self,
-        range: LogIndexRange,
-        limit: usize,
-    ) -> Result<Vec<MetaLogEntry>, StorageError> {
+    async fn read(&self, range: LogIndexRange, limit: usize) -> io::Result<Vec<MetaLogEntry>> {
         let read = self.store.look(move |store, txn| entries(store, txn, &range, limit));
-        read.await.map_err(read_error)
+        read.await.map_err(io::Error::other)
     }
 
     /// The ids of the last purged entry and of the last entry.
@@ -129,7 +108,7 @@ impl RaftLogReader<Types> for RaftLogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<MetaLogEntry>, StorageError> {
+    ) -> io::Result<Vec<MetaLogEntry>> {
         self.read((range.start_bound().cloned(), range.end_bound().cloned()), usize::MAX).await
     }
 
@@ -137,42 +116,33 @@ impl RaftLogReader<Types> for RaftLogStore {
         &mut self,
         start: u64,
         end: u64,
-    ) -> Result<Vec<MetaLogEntry>, StorageError> {
+    ) -> io::Result<Vec<MetaLogEntry>> {
         self.read((Bound::Included(start), Bound::Excluded(end)), self.read_bytes).await
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<TermVote>> {
+        self.store.get(VOTE_KEY).map_err(io::Error::other)
     }
 }
 
 impl RaftLogStorage<Types> for RaftLogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
-        self.last().map_err(read_error)
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+        self.last().map_err(io::Error::other)
     }
 
     async fn get_log_reader(&mut self) -> Self {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &TermVote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &TermVote) -> io::Result<()> {
         let vote = *vote;
         let written = self.store.persist(move |store, txn| store.put(txn, VOTE_KEY, &vote));
-        written.await.map_err(|error| StorageIOError::write_vote(&error).into())
+        written.await.map_err(io::Error::other)
     }
 
-    async fn read_vote(&mut self) -> Result<Option<TermVote>, StorageError> {
-        let vote: Option<TermVote> =
-            self.store.get(VOTE_KEY).map_err(|error| StorageIOError::read_vote(&error))?;
-        let is_won =
-            |vote: &TermVote| vote.committed && Some(vote.leader_id.node_id) == self.resigned;
-        Ok(vote
-            .map(|vote| if is_won(&vote) { TermVote { committed: false, ..vote } } else { vote }))
-    }
-
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<Types>,
-    ) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = MetaLogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -181,7 +151,7 @@ impl RaftLogStorage<Types> for RaftLogStore {
             .into_iter()
             .map(|entry| Ok((entry.log_id.index, seal("log entry", &entry)?)))
             .collect();
-        let rows = rows.map_err(write_error)?;
+        let rows = rows.map_err(io::Error::other)?;
         let written = self.store.persist(move |store, txn| {
             for (index, record) in &rows {
                 store.log.put_with_flags(txn, PutFlags::APPEND, index, record)?;
@@ -189,23 +159,23 @@ impl RaftLogStorage<Types> for RaftLogStore {
             Ok(())
         });
         // The commit above is synced, so the entries are readable and durable at the same moment.
-        written.await.map_err(write_error)?;
-        callback.log_io_completed(Ok(()));
+        written.await.map_err(io::Error::other)?;
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let written = self
-            .store
-            .persist(move |store, txn| Ok(store.log.delete_range(txn, &(log_id.index..))?));
-        written.await.map_err(write_error).map(drop)
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let from = last.map_or(0, |id| id.index + 1);
+        let written =
+            self.store.persist(move |store, txn| Ok(store.log.delete_range(txn, &(from..))?));
+        written.await.map_err(io::Error::other).map(drop)
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let written = self.store.persist(move |store, txn| {
             store.put(txn, PURGED_KEY, &log_id)?;
             Ok(store.log.delete_range(txn, &(..=log_id.index))?)
         });
-        written.await.map_err(write_error).map(drop)
+        written.await.map_err(io::Error::other).map(drop)
     }
 }

@@ -1,15 +1,16 @@
 //! The replicated state machine: the cluster map, kept on disk and published to the node.
 //!
 //! Invariants: the map, the applied index and the membership are committed and synced together
-//! before the map is published. A published map is never taken back, even by a restart. All nodes
-//! publish maps at the same indexes. A snapshot is made from the state itself, so none is stored
-//! separately. openraft applies one list of entries at a time.
+//! before the map is published or a proposer is answered. A published map is never taken back, even
+//! by a restart. All nodes publish maps at the same indexes. A snapshot is made from the state
+//! itself, so none is stored separately. openraft applies one list of entries at a time.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
+use futures_util::{Stream, TryStreamExt};
 use openraft::{
-    EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError,
-    storage::RaftStateMachine,
+    EntryPayload, OptionalSend, RaftSnapshotBuilder,
+    storage::{EntryResponder, RaftStateMachine},
 };
 use quorate_protocol::{
     change::Outcome,
@@ -20,9 +21,7 @@ use quorate_protocol::{
 use serde::de::DeserializeOwned;
 
 use super::{
-    command::{
-        AppliedEntry, LogId, MetaLogEntry, RaftMembership, SnapshotMeta, StorageError, Types,
-    },
+    command::{AppliedEntry, LogId, RaftMembership, Snapshot, SnapshotMeta, Types},
     error::StoreError,
     forced_recovery::{GAPS_KEY, Gap},
     inherited_drains::{self, INHERITED_DRAINS_KEY, InheritedDrain},
@@ -75,24 +74,11 @@ impl AppliedState {
         })
     }
 
-    /// The metadata of this view's snapshot. Equal views get equal snapshot ids.
-    fn meta(&self) -> SnapshotMeta {
-        let id = self.applied.map(|id| {
-            let leader = id.leader_id;
-            format!("{}-{}-{}", leader.term, leader.node_id, id.index)
-        });
-        SnapshotMeta {
-            last_log_id: self.applied,
-            last_membership: self.membership.clone(),
-            snapshot_id: id.unwrap_or_default(),
-        }
-    }
-
-    fn snapshot(&self) -> Result<Snapshot<Types>, StoreError> {
-        Ok(Snapshot {
-            meta: self.meta(),
-            snapshot: Box::new(encode_snapshot(&self.map, self.level, &self.gaps)?),
-        })
+    fn snapshot(&self) -> io::Result<Snapshot> {
+        let meta =
+            SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
+        let data = encode_snapshot(&self.map, self.level, &self.gaps).map_err(io::Error::other)?;
+        Ok(Snapshot { meta, snapshot: data })
     }
 }
 
@@ -203,22 +189,22 @@ impl MapStateMachine {
 }
 
 impl RaftStateMachine<Types> for MapStateMachine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = AppliedState;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, RaftMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, RaftMembership)> {
         Ok((self.view.applied, self.view.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<AppliedEntry>, StorageError>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = MetaLogEntry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
         let mut next = self.view.clone();
-        let mut applied = Vec::new();
+        let mut answers = Vec::new();
         let mut steps = Vec::new();
 
-        for entry in entries {
+        while let Some((entry, responder)) = entries.try_next().await? {
             let mut index = entry.log_id.index;
             next.applied = Some(entry.log_id);
             let outcome = match entry.payload {
@@ -241,29 +227,24 @@ impl RaftStateMachine<Types> for MapStateMachine {
                     Outcome::Done
                 }
             };
-            applied.push(AppliedEntry { index, outcome });
+            if let Some(responder) = responder {
+                answers.push((responder, AppliedEntry { index, outcome }));
+            }
         }
 
-        let installed = self.install(next, Some(steps)).await;
-        installed.map_err(|error| StorageIOError::write_state_machine(&error))?;
-        Ok(applied)
+        self.install(next, Some(steps)).await.map_err(io::Error::other)?;
+        for (responder, applied) in answers {
+            responder.send(applied);
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> AppliedState {
         self.view.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Vec<u8>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<Vec<u8>>,
-    ) -> Result<(), StorageError> {
-        let (map, level, gaps) = decode_snapshot(&snapshot)
-            .map_err(|error| StorageIOError::read_snapshot(Some(meta.signature()), &error))?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> io::Result<()> {
+        let (map, level, gaps) = decode_snapshot(&snapshot).map_err(io::Error::other)?;
         let next = AppliedState {
             map: Arc::new(map),
             applied: meta.last_log_id,
@@ -274,23 +255,22 @@ impl RaftStateMachine<Types> for MapStateMachine {
             // The commands that the snapshot replaces may have ended the inherited drains.
             inherited: Vec::new(),
         };
-        let installed = self.install(next, None).await;
-        installed
-            .map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), &error).into())
+        self.install(next, None).await.map_err(io::Error::other)
     }
 
     /// A snapshot of the current state. It may be newer than the last one built, which is harmless.
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         if self.view.applied.is_none() {
             return Ok(None);
         }
-        let snapshot = self.view.snapshot();
-        snapshot.map(Some).map_err(|error| StorageIOError::read_snapshot(None, &error).into())
+        self.view.snapshot().map(Some)
     }
 }
 
 impl RaftSnapshotBuilder<Types> for AppliedState {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
-        self.snapshot().map_err(|error| StorageIOError::read_snapshot(None, &error).into())
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        self.snapshot()
     }
 }

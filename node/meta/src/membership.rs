@@ -19,7 +19,10 @@ use std::{
     time::Duration,
 };
 
-use openraft::{BasicNode, ChangeMembers, RaftMetrics, error::RaftError};
+use openraft::{
+    BasicNode, ChangeMembers,
+    errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError},
+};
 use quorate_protocol::{
     id::NodeId,
     map::{ClusterMap, Node, NodeState},
@@ -29,8 +32,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    command::{MetaRaft, RaftMembership},
+    command::{MetaRaft, RaftMembership, Types},
     handover::HandoverOutcome,
+    metrics::{MetaRaftMetrics, Observe},
     quorum::{decides, majority},
     raft_control::RaftControl,
     zone_spread::{self, VoteSwap},
@@ -245,6 +249,8 @@ enum StepError {
     TimedOut,
     #[error("no other voter became the leader in time")]
     NoSuccessor,
+    #[error("a majority must first confirm this leader")]
+    Unconfirmed,
     #[error("{0}")]
     Raft(String),
 }
@@ -273,19 +279,29 @@ async fn carry_out(raft: &MetaRaft, step: MembershipStep) -> Result<(), StepErro
     let changed = tokio::time::timeout(STEP_TIMEOUT, raft.change_membership(change, retain));
     match changed.await {
         Err(_) => Err(StepError::TimedOut),
-        // Another node leads, and its task continues the work.
-        Ok(Err(RaftError::APIError(error))) if forwards(&error) => Ok(()),
+        Ok(Err(RaftError::APIError(error))) => refused(&error),
         Ok(Err(error)) => Err(StepError::Raft(error.to_string())),
         Ok(Ok(_)) => Ok(()),
     }
 }
 
-fn forwards(error: &openraft::error::ClientWriteError<u64, BasicNode>) -> bool {
-    matches!(error, openraft::error::ClientWriteError::ForwardToLeader(_))
+/// The result of a step that Raft has refused or abandoned.
+fn refused(error: &ClientWriteError<Types>) -> Result<(), StepError> {
+    match error {
+        ClientWriteError::ForwardToLeader(to) if to.reason == ForwardReason::LeaseExpired => {
+            Err(StepError::Unconfirmed)
+        }
+        ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(_)) => {
+            Err(StepError::Unconfirmed)
+        }
+        // Another node leads, and its task continues the work.
+        ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_) => Ok(()),
+        _ => Err(StepError::Raft(error.to_string())),
+    }
 }
 
 /// The followers' progress, assuming that every member is up.
-fn progress(metrics: &RaftMetrics<u64, BasicNode>) -> ReplicationProgress {
+fn progress(metrics: &MetaRaftMetrics) -> ReplicationProgress {
     let replication = metrics.replication.iter().flatten();
     ReplicationProgress {
         leader: metrics.id,
@@ -347,6 +363,14 @@ async fn take(
     }
 }
 
+/// Whether the node's role or the group's members have changed.
+fn has_new_duties(before: &MetaRaftMetrics, now: &MetaRaftMetrics) -> bool {
+    before.state != now.state
+        || before.vote != now.vote
+        || before.membership_config.log_id() != now.membership_config.log_id()
+        || before.committed_membership_config.log_id() != now.committed_membership_config.log_id()
+}
+
 /// While this node leads, changes Raft's membership step by step to match the map. Runs until
 /// `cancel` fires.
 pub(super) async fn reconcile(
@@ -358,19 +382,24 @@ pub(super) async fn reconcile(
     let config = &control.config;
     let first_retry = Duration::from_millis(config.heartbeat_ms);
     let mut backoff = Backoff::new(first_retry, Duration::from_millis(config.retry_max_ms));
-    let mut server = raft.server_metrics();
 
     loop {
         let mut pause = Duration::from_millis(config.reconcile_ms);
         map.borrow_and_update();
-        server.borrow_and_update();
         let now = control.metrics();
         let voted_out =
             now.state.is_leader() && now.membership_config.voter_ids().all(|voter| voter != now.id);
 
         // openraft lets a leader continue after it has lost its vote. Such a leader stops its
-        // heartbeats here, so that a voter takes over.
-        raft.runtime_config().heartbeat(!voted_out);
+        // heartbeats here, so that a voter takes over. A node without peers need not wake for them.
+        let has_peers = now.membership_config.nodes().any(|(id, _)| *id != now.id);
+        raft.runtime_config().heartbeat(has_peers && !voted_out);
+        if voted_out && now.committed_membership_config == now.membership_config {
+            // This ends the lead of a node that is no member any more. An error means that Raft has
+            // stopped, which `Meta::failure` reports.
+            let membership = *now.membership_config.log_id();
+            let _ = raft.trigger().refresh_server_state(Some(now.vote), membership).await;
+        }
 
         // The result is `None` if there is nothing to do. Otherwise it has the step's name, and its
         // result unless the step was to wait.
@@ -396,7 +425,7 @@ pub(super) async fn reconcile(
 
         match done {
             None => backoff.reset(),
-            Some((_, None)) => pause = first_retry,
+            Some((_, None | Some(Err(StepError::Unconfirmed)))) => pause = first_retry,
             Some((step, Some(Ok(())))) => {
                 tracing::info!(step, "changed the metadata group's members");
                 backoff.reset();
@@ -417,7 +446,7 @@ pub(super) async fn reconcile(
             // After a failure only the timer ends the pause, because the map changes much more
             // often than the cause does.
             changed = map.changed(), if !failed => if changed.is_err() { return },
-            changed = server.changed(), if !failed => if changed.is_err() { return },
+            runs = raft.reaches(|next| has_new_duties(&now, next)), if !failed => if !runs { return },
         }
     }
 }

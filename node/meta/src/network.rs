@@ -3,22 +3,19 @@
 //! This is the client half, and [`super::serve`] is the server half. The node implements
 //! [`RaftTransport`] over its connections.
 //!
-//! Invariants: each call is one request and one answer, both encoded with postcard. Only an append
-//! with entries may outlive openraft's time to live ([`super::append`]). A peer that cannot be
-//! reached at all gets a [`PeerBackoff`]. After any other failure, openraft tries again soon.
+//! Invariants: each call is one request and one answer ([`super::message`]). openraft waits for a
+//! call as long as it takes, so each has a time limit here, and all end when the node stops. A
+//! peer that cannot be reached at all gets a [`PeerBackoff`]. After any other failure, openraft
+//! tries again soon.
 
-use std::{collections::BTreeSet, future::Future, pin::Pin, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, future::Future, iter, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use openraft::{
-    BasicNode, CommittedLeaderId, OptionalSend, RaftNetwork, RaftNetworkFactory, Snapshot,
-    error::{
-        Fatal, NetworkError, RPCError, RaftError, RemoteError, ReplicationClosed, StreamingError,
-    },
+    BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2,
+    errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::RPCOption,
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-    },
+    raft::{AppendResult, SnapshotResponse, VoteRequest, VoteResponse},
 };
 use quorate_protocol::{
     encoding::{self, EncodingError},
@@ -26,21 +23,24 @@ use quorate_protocol::{
     map::ClusterMap,
 };
 use quorate_transport::{backoff::Backoff, env::BoxFuture};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::{sync::watch, task::JoinSet, time::Instant};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    append::{self, InFlightAppend},
-    command::{LogId, SnapshotMeta, TermVote, Types},
+    MetaConfig,
+    command::{Snapshot, TermVote, Types},
+    message::{
+        AppendAnswer, AppendRequest, PeerError, SnapshotMessage, StopCause, VoteMessage,
+        announcement,
+    },
 };
 
-/// An index that no log reaches. An append that names it as its previous entry always conflicts,
-/// and so changes no log.
-const UNREACHABLE_INDEX: u64 = u64::MAX / 2;
 /// The first and the longest pause after a peer was unreachable.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// openraft's own pause after repeated failures. It only keeps a retry from spinning.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// A member and where to dial it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,37 +110,23 @@ pub trait RaftTransport: Send + Sync + 'static {
     }
 }
 
-/// A snapshot on the wire.
-#[derive(Serialize, Deserialize)]
-pub(super) struct SnapshotMessage {
-    pub(super) vote: TermVote,
-    pub(super) meta: SnapshotMeta,
-    pub(super) data: Bytes,
-}
-
 /// The factory from which openraft gets its connections to peers.
 pub(super) struct RaftConnector {
-    transport: Arc<dyn RaftTransport>,
-    map: watch::Receiver<Arc<ClusterMap>>,
-    append_timeout: Duration,
+    pub(super) transport: Arc<dyn RaftTransport>,
+    pub(super) map: watch::Receiver<Arc<ClusterMap>>,
+    pub(super) config: Arc<MetaConfig>,
+    /// Ends all calls.
+    pub(super) stop: CancellationToken,
 }
 
 impl RaftConnector {
-    /// `append_timeout` limits how long an append with entries may be in flight.
-    pub(super) fn new(
-        transport: Arc<dyn RaftTransport>,
-        map: watch::Receiver<Arc<ClusterMap>>,
-        append_timeout: Duration,
-    ) -> Self {
-        Self { transport, map, append_timeout }
-    }
-
     fn choose_route(&self, target: u64, node: &BasicNode) -> PeerRoute {
         PeerRoute {
             transport: Arc::clone(&self.transport),
             map: self.map.clone(),
             target: NodeId(target),
             known_addr: node.addr.clone(),
+            stop: self.stop.clone(),
         }
     }
 
@@ -161,8 +147,8 @@ impl RaftConnector {
             asked.spawn(async move {
                 // The append continues no log, so a peer that accepts the vote answers with a
                 // conflict.
-                let answer: Result<append::AppendResult, CallError> = answer.await;
-                matches!(answer, Ok(Ok(AppendEntriesResponse::Conflict))).then_some(id)
+                let answer: Result<Result<AppendAnswer, PeerError>, CallError> = answer.await;
+                matches!(answer, Ok(Ok(AppendAnswer::Conflict))).then_some(id)
             });
         }
         let until = Instant::now() + limit;
@@ -176,13 +162,6 @@ impl RaftConnector {
     }
 }
 
-/// An append that carries a vote and nothing else. It fits no log, so it changes none.
-pub(super) fn announcement(vote: TermVote) -> append::AppendRequest {
-    let leader = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
-    let prev_log_id = Some(LogId::new(leader, UNREACHABLE_INDEX));
-    append::AppendRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None }
-}
-
 impl RaftNetworkFactory<Types> for RaftConnector {
     type Network = RaftConnection;
 
@@ -190,26 +169,35 @@ impl RaftNetworkFactory<Types> for RaftConnector {
         let route = self.choose_route(target, node);
         let pause =
             PeerBackoff { lengths: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), running: None };
-        RaftConnection {
-            route,
-            append_timeout: self.append_timeout,
-            in_flight: InFlightAppend::default(),
-            pause,
-        }
+        RaftConnection { route, config: Arc::clone(&self.config), pause }
     }
 }
 
-/// The library's connection to one peer.
+/// A connection to one peer. openraft has one for entries, one for heartbeats and one for a
+/// snapshot, so a follower hears its leader while a large message is on its way.
 pub(super) struct RaftConnection {
     route: PeerRoute,
-    /// How long an append with entries may be in flight.
-    append_timeout: Duration,
-    in_flight: InFlightAppend,
+    config: Arc<MetaConfig>,
     pause: PeerBackoff,
 }
 
+impl RaftConnection {
+    /// Sends a request, after the pause that an earlier one has caused.
+    async fn call_after_pause<Q: Serialize + Sync, A: DeserializeOwned>(
+        &mut self,
+        op: RaftOp,
+        request: &Q,
+        ttl: Duration,
+    ) -> Result<A, CallError> {
+        self.route.stop.run_until_cancelled(self.pause.end()).await;
+        let answer = self.route.call(op, request, ttl).await;
+        self.pause.follow(&self.route, &answer);
+        answer
+    }
+}
+
 /// Exponential backoff for an unreachable peer. It replaces the library's, which a new connection
-/// cannot end.
+/// cannot end, and which heartbeats ignore.
 struct PeerBackoff {
     lengths: Backoff,
     /// The task that sleeps for the current pause. It ends early if the peer reconnects.
@@ -217,13 +205,11 @@ struct PeerBackoff {
 }
 
 impl PeerBackoff {
-    /// Waits for the end of the pause. The library cancels this after each heartbeat, and then
-    /// calls again.
+    /// Waits for the end of the pause.
     async fn end(&mut self) {
-        if let Some(running) = &mut self.running {
+        if let Some(running) = self.running.take() {
             let _ = running.await;
         }
-        self.running = None;
     }
 
     /// Begins a pause if a call has found its peer unreachable.
@@ -245,9 +231,8 @@ struct PeerRoute {
     target: NodeId,
     /// The peer's address when it became a member. It is used only while the map lacks the node.
     known_addr: String,
+    stop: CancellationToken,
 }
-
-type RpcError = RPCError<u64, BasicNode, RaftError<u64>>;
 
 impl PeerRoute {
     /// Sends a request; the answer comes if the future is not dropped.
@@ -266,91 +251,100 @@ impl PeerRoute {
             },
         };
         let transport = Arc::clone(&self.transport);
+        let stop = self.stop.clone();
         async move {
-            let call = transport.call(op, peer, payload?.into(), ttl);
-            let answer = tokio::time::timeout(ttl, call)
+            let call = tokio::time::timeout(ttl, transport.call(op, peer, payload?.into(), ttl));
+            let answer = stop
+                .run_until_cancelled(call)
                 .await
+                .ok_or(CallError::Stopping)?
                 .map_err(|_| CallError::TimedOut)?
                 .map_err(CallError::Transport)?;
             encoding::from_bytes(&answer).map_err(CallError::Codec)
         }
     }
-
-    /// Wraps an error of the peer's Raft as openraft expects it.
-    fn remote<T, E: std::error::Error>(
-        &self,
-        answer: Result<T, E>,
-    ) -> Result<T, RemoteError<u64, BasicNode, E>> {
-        answer.map_err(|error| RemoteError::new(self.target.0, error))
-    }
 }
 
 /// Why a call brought no answer of the peer's Raft.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum CallError {
+enum CallError {
     #[error(transparent)]
     Transport(TransportError),
     #[error("no answer in time")]
     TimedOut,
     #[error("malformed: {0}")]
     Codec(EncodingError),
+    #[error("this node is stopping")]
+    Stopping,
 }
 
-impl From<CallError> for RpcError {
+impl From<CallError> for RPCError<Types> {
     fn from(error: CallError) -> Self {
-        Self::Network(NetworkError::new(&error))
+        match error {
+            CallError::Stopping => unreachable(error),
+            _ => Self::Network(NetworkError::new(&error)),
+        }
     }
 }
 
-impl RaftNetwork<Types> for RaftConnection {
+/// A failure that an immediate retry would meet again.
+fn unreachable(error: impl std::error::Error + 'static) -> RPCError<Types> {
+    RPCError::Unreachable(Unreachable::new(&error))
+}
+
+/// `pre_vote` and `transfer_leader` keep their defaults, which send nothing. The protocol has no
+/// such messages, and [`super::pre_vote`] and [`super::handover`] do those jobs.
+impl RaftNetworkV2<Types> for RaftConnection {
+    type SnapshotData = Vec<u8>;
+
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<Types>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        let Self { route, append_timeout, in_flight, pause } = self;
-        pause.end().await;
-        let send = |request: &append::AppendRequest| {
-            AbortOnDropHandle::new(tokio::spawn(route.call(
-                RaftOp::Append,
-                request,
-                *append_timeout,
-            )))
-        };
-        let answer = in_flight.append(rpc, option.hard_ttl(), send).await;
-        pause.follow(route, &answer);
-        Ok(route.remote(answer?)?)
+        request: AppendRequest,
+        _: RPCOption,
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        // Entries may take as long as a snapshot, or they would never cross a slow link. A lost
+        // heartbeat holds up the next one, which must come before the follower campaigns.
+        let ttl = Duration::from_millis(if request.entries.is_empty() {
+            self.config.election_timeout_ms
+        } else {
+            self.config.snapshot_timeout_ms
+        });
+        let answer: Result<AppendAnswer, PeerError> =
+            self.call_after_pause(RaftOp::Append, &request, ttl).await?;
+
+        let result = answer.map_err(unreachable)?.result_of(&request);
+        Ok(result.ok_or(CallError::Codec(EncodingError::Invalid))?)
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<u64>,
+        request: VoteRequest<Types>,
         option: RPCOption,
-    ) -> Result<VoteResponse<u64>, RpcError> {
-        let answer = self.route.call(RaftOp::Vote, &rpc, option.hard_ttl()).await?;
-        Ok(self.route.remote(answer)?)
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let message = VoteMessage { vote: request.vote, last_log_id: request.last_log_id };
+        let answer: Result<VoteResponse<Types>, PeerError> =
+            self.route.call(RaftOp::Vote, &message, option.hard_ttl()).await?;
+        answer.map_err(unreachable)
     }
 
     async fn full_snapshot(
         &mut self,
         vote: TermVote,
-        snapshot: Snapshot<Types>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<Types, Fatal<u64>>> {
-        let message =
-            SnapshotMessage { vote, meta: snapshot.meta, data: Bytes::from(*snapshot.snapshot) };
-        let call = async {
-            self.pause.end().await;
-            self.route.call(RaftOp::Snapshot, &message, option.hard_ttl()).await
-        };
-        let answer = tokio::select! {
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        let message = SnapshotMessage { vote, meta: snapshot.meta, data: snapshot.snapshot.into() };
+        let call = self.call_after_pause(RaftOp::Snapshot, &message, option.hard_ttl());
+        let answer: Result<SnapshotResponse<Types>, StopCause> = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),
-            answer = call => answer,
+            answer = call => answer.map_err(RPCError::from)?,
         };
-        self.pause.follow(&self.route, &answer);
-        let answer = answer.map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
-        Ok(self.route.remote(answer)?)
+        Ok(answer.map_err(unreachable)?)
+    }
+
+    fn backoff(&self) -> Option<openraft::network::Backoff> {
+        Some(openraft::network::Backoff::new(iter::repeat(RETRY_PAUSE)))
     }
 }

@@ -3,15 +3,16 @@
 //!
 //! Invariant: a committed entry is on the disks of a majority of the voters. So if a majority has
 //! no entry beyond what this node has applied, this node has applied every entry that was committed
-//! before they were asked. That also holds if the voters have changed, because the first change
-//! that this node lacks needed a majority of the voters that it knows. No leader takes part, so
-//! reads continue during an election. The node's `members::current_map` sends the requests.
+//! before they were asked. That also holds if the voters have changed, because the majority that
+//! has committed the first change that this node lacks overlaps each majority of the voters that it
+//! knows. No leader takes part, so reads continue during an election. The node's
+//! `members::current_map` sends the requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{boxed, id::NodeId, message::MetaLogEnd};
 
-use super::{Meta, MetaError, quorum::decides};
+use super::{Meta, MetaError, metrics::Observe, quorum::decides};
 
 /// What this node has applied, and the members of the group at that moment.
 #[derive(Clone, Debug)]
@@ -47,27 +48,24 @@ impl Position {
 impl Meta {
     /// This node's position now.
     pub fn position(&self) -> Result<Position, MetaError> {
-        let (_, raft) = self.raft.get().ok_or(MetaError::NotStarted)?;
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow();
-        let membership = metrics.membership_config.membership();
-        Ok(Position {
-            applied: metrics.last_applied.map_or(0, |id| id.index),
-            members: membership.nodes().map(|(id, _)| NodeId(*id)).collect(),
-            configs: membership.get_joint_config().clone(),
-        })
+        let position = self.observe(|now| {
+            let membership = now.membership_config.membership();
+            Position {
+                applied: now.last_applied.map_or(0, |id| id.index),
+                members: membership.nodes().map(|(id, _)| NodeId(*id)).collect(),
+                configs: membership.get_joint_config().clone(),
+            }
+        });
+        position.ok_or(MetaError::NotStarted)
     }
 
     /// Returns when this node has applied an entry beyond `index`.
     #[boxed]
     pub async fn applies_beyond(&self, index: u64) {
-        if let Some((_, raft)) = self.raft.get() {
-            let mut metrics = raft.metrics();
-            let beyond =
-                metrics.wait_for(|now| now.last_applied.is_some_and(|id| id.index > index));
-            if beyond.await.is_ok() {
-                return;
-            }
+        if let Some((_, raft)) = self.raft.get()
+            && raft.reaches(|now| now.last_applied.is_some_and(|id| id.index > index)).await
+        {
+            return;
         }
         std::future::pending().await
     }

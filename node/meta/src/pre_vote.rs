@@ -2,8 +2,9 @@
 //! fallen silent.
 //!
 //! Each campaign raises the term, and so deposes the leader. A follower that was suspended, or
-//! whose own link is bad, would cost the cluster an election each time. openraft has no pre-vote,
-//! so its election timer is off while the node follows a leader.
+//! whose own link is bad, would cost the cluster an election each time. openraft's own pre-vote
+//! needs a message that the protocol lacks, so its election timer is off while the node follows a
+//! leader.
 //!
 //! Invariants: this only delays a campaign, and by at most [`MAX_PRE_VOTE_ROUNDS`] rounds, because
 //! a leader that this node cannot use may have to be deposed although the others hear it. The limit

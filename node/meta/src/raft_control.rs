@@ -6,13 +6,17 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::{BasicNode, RaftMetrics};
+use openraft::BasicNode;
 use quorate_protocol::{boxed, change::Change, id::NodeId};
 use tokio::{sync::RwLock, time::Instant};
 
 use super::{
-    Meta, MetaConfig, MetaError, RaftTransport, Ticks, command::MetaRaft, handover,
-    network::RaftConnector, quorum, removal_advice,
+    Meta, MetaConfig, MetaError, RaftTransport, Ticks,
+    command::{MetaRaft, TermVote},
+    handover,
+    metrics::{MetaRaftMetrics, Observe},
+    network::RaftConnector,
+    quorum, removal_advice,
 };
 
 /// A node's handle for controlling its Raft instance.
@@ -27,17 +31,21 @@ pub(super) struct RaftControl {
     pub(super) proposals: Arc<RwLock<()>>,
 }
 
-pub(super) type MetaRaftMetrics = RaftMetrics<u64, BasicNode>;
-
 impl RaftControl {
     pub(super) fn metrics(&self) -> MetaRaftMetrics {
-        self.raft.metrics().borrow().clone()
+        self.raft.observe(Clone::clone)
     }
 
     /// The members that answer this node as their leader now, itself included. Returns early once
     /// `enough` accepts the members that have answered.
     pub(super) async fn up(&self, enough: impl Fn(&BTreeSet<u64>) -> bool) -> BTreeSet<u64> {
         let now = self.metrics();
+        if !now.state.is_leader() {
+            return BTreeSet::from([self.node]);
+        }
+        // The published vote is the stored one, which lags behind a won election.
+        let vote = TermVote::new_committed(now.current_term, self.node);
+
         let with_me = |others: &BTreeSet<u64>| -> BTreeSet<u64> {
             others.iter().copied().chain([self.node]).collect()
         };
@@ -46,8 +54,7 @@ impl RaftControl {
 
         // Wait as long as a follower waits for a message from its leader.
         let limit = Duration::from_millis(self.config.election_timeout_ms);
-        let up =
-            self.network.announce_vote(now.vote, others, limit, |up| enough(&with_me(up))).await;
+        let up = self.network.announce_vote(vote, others, limit, |up| enough(&with_me(up))).await;
         with_me(&up)
     }
 }
@@ -138,10 +145,9 @@ impl Meta {
         let Some((_, raft)) = self.raft.get() else { return false };
         let max_wait = Duration::from_millis(2 * self.config.heartbeat_ms);
         let until = deadline.min(Instant::now() + max_wait);
-        let mut metrics = raft.metrics();
-        let other = metrics
-            .wait_for(|now| now.current_leader.is_some_and(|leader| old != Some(NodeId(leader))));
-        matches!(tokio::time::timeout_at(until, other).await, Ok(Ok(_)))
+        let other = raft
+            .reaches(|now| now.current_leader.is_some_and(|leader| old != Some(NodeId(leader))));
+        tokio::time::timeout_at(until, other).await.unwrap_or(false)
     }
 
     /// The voters of the newest committed configuration that this node knows. Returns `None` while
@@ -157,16 +163,21 @@ impl Meta {
         Some(voters.into_iter().map(NodeId).collect())
     }
 
+    pub(super) fn connector(&self) -> RaftConnector {
+        RaftConnector {
+            transport: Arc::clone(&self.transport),
+            map: self.watch(),
+            config: Arc::clone(&self.config),
+            stop: self.cancel.clone(),
+        }
+    }
+
     pub(super) fn control(&self, node: u64, raft: MetaRaft) -> RaftControl {
         RaftControl {
             ticks: self.ticks,
             node,
             raft,
-            network: RaftConnector::new(
-                Arc::clone(&self.transport),
-                self.watch(),
-                Duration::from_millis(self.config.snapshot_timeout_ms),
-            ),
+            network: self.connector(),
             transport: Arc::clone(&self.transport),
             config: Arc::clone(&self.config),
             proposals: Arc::clone(&self.proposals),

@@ -9,7 +9,11 @@ use std::{collections::BTreeSet, time::Duration};
 
 use quorate_protocol::{boxed, id::NodeId};
 
-use super::{Meta, handover::HandoverOutcome};
+use super::{
+    Meta,
+    handover::HandoverOutcome,
+    metrics::{Observe, since_majority_answered},
+};
 use crate::disk_watch::{DiskWatch, SUSPECT, Times};
 
 /// A slow leader gets this many times `handover_ms`, because its pending proposals and its messages
@@ -76,9 +80,8 @@ impl Meta {
     /// The time since a majority last answered this leader. Without such an answer, it is the time
     /// since the last election or message from a leader.
     pub fn unconfirmed_for(&self) -> Duration {
-        let ms =
-            self.raft.get().and_then(|(_, raft)| raft.metrics().borrow().millis_since_quorum_ack);
-        ms.map_or_else(|| self.election_timer.silence(), Duration::from_millis)
+        let since = self.observe(since_majority_answered).flatten();
+        since.unwrap_or_else(|| self.election_timer.silence())
     }
 
     /// Hands the lead to one of these voters, if this node has it. Returns whether it has seen
@@ -95,13 +98,10 @@ impl Meta {
     /// Waits until this node knows that a node other than `old` leads.
     #[boxed]
     pub async fn succeeded(&self, old: NodeId) {
-        if let Some((_, raft)) = self.raft.get() {
-            let mut metrics = raft.metrics();
-            let other =
-                metrics.wait_for(|now| now.current_leader.is_some_and(|leader| leader != old.0));
-            if other.await.is_ok() {
-                return;
-            }
+        if let Some((_, raft)) = self.raft.get()
+            && raft.reaches(|now| now.current_leader.is_some_and(|leader| leader != old.0)).await
+        {
+            return;
         }
         std::future::pending().await
     }

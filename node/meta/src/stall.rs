@@ -240,8 +240,9 @@ pub(super) async fn hold(
 
             // Stop Raft's timers for as long as a write waits or the node has resigned.
             let timers = raft.runtime_config();
+            election_timer.pause(true);
             timers.elect(false);
-            // Without ticks there are no heartbeats either, and none pile up in Raft's queue.
+            // Without ticks there are no heartbeats.
             timers.tick(false);
             while timeout(ELECTION_RESET_INTERVAL, stall.until(|state| !state.is_quiet()))
                 .await
@@ -254,10 +255,11 @@ pub(super) async fn hold(
 
             // Resume the timers, but allow campaigns only after the grace period.
             election_timer.note();
+            election_timer.pause(false);
             timers.tick(true);
             let begins = stall.until(DiskStatus::is_quiet);
             if timeout(grace_period, begins).await.is_err() {
-                timers.elect(election_timer.may_campaign());
+                election_timer.apply_to(&raft);
             }
         }
     };

@@ -2,8 +2,7 @@
 //!
 //! Invariants: a directory belongs to one node id, which is stored before Raft writes anything. A
 //! cluster is initialised once, with one voter, and the leader adds all other nodes. A node that
-//! starts leads only after an election, unless it is the only voter. After a shutdown, the
-//! directory can be opened again.
+//! starts leads only after a new election. After a shutdown, the directory can be opened again.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +14,7 @@ use std::{
 use futures_util::FutureExt;
 use openraft::{
     BasicNode,
-    error::{InitializeError, RaftError},
+    errors::{InitializeError, RaftError},
 };
 use quorate_protocol::{
     boxed,
@@ -28,8 +27,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{
-    Meta, MetaError, NewNode, StoreError, Ticks, command::MetaRaft, election, inspect, lease, log,
-    machine, membership, network, pre_vote, stall, stopped,
+    Meta, MetaError, NewNode, StoreError, Ticks,
+    command::{MetaRaft, TermVote},
+    election, inspect, lease, log, machine, membership,
+    metrics::Observe,
+    pre_vote, stall, stopped,
 };
 
 /// The id of the node that bootstraps a cluster.
@@ -212,23 +214,25 @@ impl Meta {
 
         let entries = log.indexes()?;
         let members = store.get(machine::MEMBERSHIP_KEY)?.unwrap_or_default();
+        let vote: Option<TermVote> = store.get(log::VOTE_KEY)?;
+        let has_led = vote.is_some_and(|vote| vote.committed && vote.leader_id.node_id == node.0);
 
-        // A former leader must be elected again, unless it is the only voter.
-        let log = if inspect::votes_alone(&members, node) { log } else { log.resigned(node.0) };
         let machine = machine::MapStateMachine::open(
             store.clone(),
             Arc::clone(&self.map_history),
             Arc::clone(&self.gate),
         )?;
 
-        let append_timeout = Duration::from_millis(self.config.snapshot_timeout_ms);
-        let network =
-            network::RaftConnector::new(Arc::clone(&self.transport), self.watch(), append_timeout);
         let config = Arc::new(self.config.raft(node.0));
-        let raft = MetaRaft::new(node.0, config, network, log, machine)
+        let raft = MetaRaft::new(node.0, config, self.connector(), log, machine)
             .await
-            .map_err(|error| stopped(&error))?;
-        raft.runtime_config().elect(self.election_timer.may_campaign());
+            .map_err(|error| MetaError::Stopped(error.to_string()))?;
+
+        // A former leader waits like any other voter, unless it can have no successor.
+        if has_led && inspect::votes_alone(&members, node) {
+            self.lead_again(&raft).await?;
+        }
+        self.election_timer.apply_to(&raft);
         self.purge_surplus(&raft, entries).await;
 
         self.tasks.spawn(
@@ -274,6 +278,15 @@ impl Meta {
         self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(pre_vote).boxed());
 
         Ok((node, raft))
+    }
+
+    /// Lets the only voter elect itself. If the disk holds that up, the node starts without a
+    /// leader, and its map still counts as current.
+    async fn lead_again(&self, raft: &MetaRaft) -> Result<(), MetaError> {
+        raft.trigger().elect(false).await.map_err(|error| stopped(&error))?;
+        let limit = Duration::from_millis(self.config.election_timeout_ms);
+        let _ = tokio::time::timeout(limit, raft.reaches(|now| now.state.is_leader())).await;
+        Ok(())
     }
 
     /// Purges old log entries at startup. The library purges only after a snapshot, which it takes

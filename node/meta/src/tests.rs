@@ -229,11 +229,7 @@ impl Cluster {
     }
 
     async fn all_vote(&self, count: u64) {
-        let voters = |meta: &Meta| {
-            let metrics = meta.raft.get().unwrap().1.metrics();
-            let voters = metrics.borrow().membership_config.voter_ids().count();
-            voters as u64
-        };
+        let voters = |meta: &Meta| meta.membership().unwrap().voter_ids().count() as u64;
         until("all vote", || self.metas().iter().all(|meta| voters(meta) == count)).await;
     }
 
@@ -358,11 +354,7 @@ async fn a_follower_far_behind_gets_a_snapshot() {
     for i in 0..80 {
         last = cluster.propose(database(&format!("d{i}"))).await.index;
     }
-    let purged = || {
-        let metrics = cluster.leader()?.raft.get()?.1.metrics();
-        let purged = metrics.borrow().purged;
-        purged.map(|id| id.index)
-    };
+    let purged = || cluster.leader()?.observe(|now| now.purged)?.map(|id| id.index);
     until("a purged log", || purged() > Some(behind.0)).await;
     let before = cluster.net.snapshots.load(std::sync::atomic::Ordering::Relaxed);
     cluster.restart(away).await;
@@ -451,8 +443,7 @@ async fn who_has_left_is_no_member_any_more() {
     let left = cluster.propose(Change::RemoveNode { node }).await;
     assert_eq!(left.outcome, Outcome::Done);
     let members = || {
-        let metrics = cluster.leader()?.raft.get()?.1.metrics();
-        let members = &metrics.borrow().membership_config;
+        let members = cluster.leader()?.membership()?;
         Some(members.nodes().map(|(id, _)| *id).collect::<Vec<_>>())
     };
     until("two members", || members().is_some_and(|ids| ids.len() == 2 && !ids.contains(&node.0)))
@@ -497,7 +488,7 @@ async fn what_cannot_be_read_is_refused_before_raft_sees_it() {
             assert!(matches!(answer, Err(MetaError::Malformed { .. })), "{op:?}");
         }
     }
-    let message = network::SnapshotMessage {
+    let message = message::SnapshotMessage {
         vote: command::TermVote::new_committed(99, 2),
         meta: command::SnapshotMeta::default(),
         data: Bytes::from_static(b"not a map"),
@@ -532,11 +523,7 @@ async fn the_log_gets_shorter_also_if_a_node_restarts_often() {
         cluster.restart(1).await;
         until("a leader", || cluster.leader().is_some()).await;
     }
-    let purged = || {
-        let metrics = cluster.leader()?.raft.get()?.1.metrics();
-        let purged = metrics.borrow().purged;
-        purged.map(|id| id.index)
-    };
+    let purged = || cluster.leader()?.observe(|now| now.purged)?.map(|id| id.index);
     until("a purged log", || purged() > Some(20)).await;
 }
 

@@ -61,7 +61,7 @@ pub(super) fn decode(payload: &[u8], node: NodeId) -> Option<RaftLogReport> {
 
 #[cfg(test)]
 mod tests {
-    use openraft::{CommittedLeaderId, LogId, Vote};
+    use openraft::{LogId, Vote, impls::leader_id_adv::LeaderId};
 
     use super::*;
 
@@ -73,12 +73,11 @@ mod tests {
     #[test]
     fn logs_are_ordered_as_openraft_orders_them() {
         assert!(
-            Vote::<u64>::new(4, 2) > Vote::new_committed(4, 1),
+            Vote::<LeaderId<u64, u64>>::new(4, 2) > Vote::new_committed(4, 1),
             "a term can get a second leader"
         );
         let ends = || (0..27).map(|n| (n / 9, n / 3 % 3, n % 3));
-        let id =
-            |(term, author, last)| LogId::<u64>::new(CommittedLeaderId::new(term, author), last);
+        let id = |(term, node_id, last)| LogId::new(LeaderId::<u64, u64> { term, node_id }, last);
         for (a, b) in ends().flat_map(|a| ends().map(move |b| (a, b))) {
             let both = [report(a.0, a.1, a.2), report(b.0, b.1, b.2)];
             assert_eq!(both[0].rank().cmp(&both[1].rank()), id(a).cmp(&id(b)), "{a:?} {b:?}");

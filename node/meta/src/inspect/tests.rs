@@ -6,7 +6,7 @@ use std::{
 };
 
 use heed::types::Bytes;
-use openraft::{CommittedLeaderId, EntryPayload};
+use openraft::EntryPayload;
 use quorate_protocol::{
     change::Change,
     id::{ClusterId, MetaIndex},
@@ -17,10 +17,12 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::*;
 use crate::{
     MetaConfig,
-    command::{LogCommand, MetaLogEntry, TermVote},
+    command::{LeaderId, LogCommand, MetaLogEntry, TermVote},
     executor::Executor,
     store::{MetaStore, seal},
 };
+
+const LEADER: LeaderId = LeaderId { term: 1, node_id: 1 };
 
 fn open(dir: &Path) -> MetaStore {
     let config = MetaConfig { reserve_bytes: 0, ..MetaConfig::default() };
@@ -50,8 +52,7 @@ fn commit(store: &MetaStore, round: u64) {
             let name = "x".repeat(if index % 23 == 0 { 5_000 } else { 150 });
             let change = Change::Bootstrap { cluster: ClusterId(1), name };
             let payload = EntryPayload::Normal(LogCommand { at_ns: index, change });
-            let entry =
-                MetaLogEntry { log_id: LogId::new(CommittedLeaderId::new(1, 1), index), payload };
+            let entry = MetaLogEntry { log_id: LogId::new(LEADER, index), payload };
             store.log.put(txn, &index, &seal("log entry", &entry)?)?;
         }
         store.log.delete_range(txn, &(..round / 50 * 450))?;
@@ -144,6 +145,23 @@ fn a_cut_or_a_flipped_bit_is_found_or_changes_nothing() {
     }
 
     assert!(found > 200 && harmless > 200, "{found} found, {harmless} harmless");
+}
+
+#[test]
+fn a_log_that_is_purged_beyond_the_map_is_damaged() {
+    let dir = directory();
+    let store = open(dir.path());
+    commit(&store, 0);
+    let with_applied = |applied: u64| {
+        let written = store.write(|store, txn| {
+            store.put(txn, PURGED_KEY, &LogId::new(LEADER, 5))?;
+            store.put(txn, APPLIED_KEY, &Some(LogId::new(LEADER, applied)))
+        });
+        written.unwrap();
+        inspect(dir.path()).unwrap()
+    };
+    assert!(matches!(with_applied(5), Stored::Intact(_)));
+    assert!(matches!(with_applied(4), Stored::Damaged("start of the log")));
 }
 
 #[test]

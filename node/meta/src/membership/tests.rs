@@ -1,9 +1,9 @@
 //! Tests of the leader's choice of the next change of members.
 
-use openraft::{CommittedLeaderId, LogId};
 use proptest::prelude::*;
 
 use super::*;
+use crate::command::{LeaderId, LogId};
 
 fn map(states: &[NodeState]) -> ClusterMap {
     let nodes = states.iter().zip(1..).map(|(state, id)| Node {
@@ -21,8 +21,8 @@ fn members(voters: &[&[u64]], all: &[u64]) -> RaftMembership {
     let configs = voters.iter().map(|ids| ids.iter().copied().collect());
     let nodes: BTreeMap<u64, BasicNode> =
         all.iter().map(|id| (*id, BasicNode::default())).collect();
-    let at = LogId::new(CommittedLeaderId::new(1, 1), 10);
-    RaftMembership::new(Some(at), openraft::Membership::new(configs.collect(), nodes))
+    let at = LogId::new(LeaderId { term: 1, node_id: 1 }, 10);
+    RaftMembership::new(Some(at), openraft::Membership::new(configs.collect(), nodes).unwrap())
 }
 
 fn step(

@@ -36,8 +36,8 @@ fn waits(meta: &Meta) -> bool {
 async fn lead(cluster: &Cluster, id: u64) -> u64 {
     let wanted = meta(cluster, id);
     for _ in 0..20 {
-        if wanted.leads().is_none() {
-            wanted.raft.get().unwrap().1.trigger().elect().await.unwrap();
+        if let Some(other) = cluster.leader().filter(|leader| id_of(leader) != id) {
+            other.hand_over_to(&BTreeSet::from([NodeId(id)])).await;
         }
         tokio::time::sleep(Duration::from_secs(4)).await;
         if let Some(term) = wanted.leads() {

@@ -82,8 +82,7 @@ async fn a_leader_that_leaves_a_group_of_two_takes_no_configuration_along() {
         cluster.net.cut.lock().unwrap().clear();
         let other = cluster.metas().into_iter().find(|meta| id_of(meta) != node.0).unwrap();
         let alone = || {
-            let metrics = other.raft.get().unwrap().1.metrics();
-            let voters: Vec<u64> = metrics.borrow().membership_config.voter_ids().collect();
+            let voters: Vec<u64> = other.membership().unwrap().voter_ids().collect();
             other.leads().is_some() && voters == [id_of(&other)]
         };
         until(&format!("cut off after {cut_after} half milliseconds"), alone).await;
@@ -140,4 +139,91 @@ async fn a_former_leader_commits_nothing_with_a_voter_that_has_forgotten_the_ele
     assert!(
         old.map().database_named("first").is_some() && old.map().database_named("second").is_none()
     );
+}
+
+/// The announcement of a handover overrides the lease, but not the comparison of logs.
+#[tokio::test(start_paused = true)]
+async fn an_announced_vote_is_taken_and_grants_nothing_to_a_shorter_log() {
+    use command::TermVote;
+    use message::{AppendAnswer, PeerError, VoteMessage};
+    use quorate_protocol::encoding::{from_bytes, to_vec};
+
+    let cluster = Cluster::start(3, MetaConfig::default()).await;
+    let index = cluster.propose(database("one")).await.index;
+    cluster.same_everywhere(index).await;
+    cluster.net.cut.lock().unwrap().extend([1, 2, 3]);
+    let term = cluster.leader().unwrap().term();
+    let vote = TermVote::new(term + 1, 3);
+
+    // Node 1 leads, and node 2 holds its lease.
+    for meta in &cluster.metas()[..2] {
+        let announce = async |vote| -> Result<AppendAnswer, PeerError> {
+            let request = to_vec(&message::announcement(vote)).unwrap();
+            from_bytes(&meta.serve(RaftOp::Append, &request).await.unwrap()).unwrap()
+        };
+        let is_granted = async |last_log_id| {
+            let request = to_vec(&VoteMessage { vote, last_log_id }).unwrap();
+            let answer: Result<openraft::raft::VoteResponse<Types>, PeerError> =
+                from_bytes(&meta.serve(RaftOp::Vote, &request).await.unwrap()).unwrap();
+            answer.unwrap().vote_granted
+        };
+        let last = meta.store().unwrap().record_cache.get().last.unwrap();
+        assert!(!is_granted(last).await, "the lease lasts");
+
+        assert_eq!(announce(vote).await, Ok(AppendAnswer::Conflict));
+        assert_eq!(meta.store().unwrap().get(log::VOTE_KEY).unwrap(), Some(vote));
+        assert_eq!(announce(TermVote::new(term, 3)).await, Ok(AppendAnswer::HigherVote(vote)));
+
+        let shorter = last.map(|id| command::LogId::new(id.leader_id, id.index - 1));
+        assert!(!is_granted(shorter).await);
+        assert!(is_granted(last).await);
+        assert_eq!(meta.leads(), None);
+        assert_eq!(meta.failure(), None);
+    }
+}
+
+/// For one election timeout, openraft refuses what this node does not refuse yet.
+#[tokio::test(start_paused = true)]
+async fn a_change_waits_while_no_majority_has_confirmed_the_leader_lately() {
+    let cluster = Cluster::start(3, MetaConfig::default()).await;
+    let leader = cluster.leader().unwrap();
+    let timers = leader.raft.get().unwrap().1.runtime_config();
+    timers.tick(false);
+    tokio::time::sleep(Duration::from_millis(1_600)).await;
+
+    let resume = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        timers.tick(true);
+    };
+    let (proposed, ()) = tokio::join!(biased; leader.propose(database("late"), soon()), resume);
+    assert_eq!(proposed.unwrap().outcome, Outcome::Database(DatabaseId(1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_former_leader_needs_a_new_election_after_a_restart() {
+    let mut cluster = Cluster::start(3, MetaConfig::default()).await;
+    let term = cluster.leader().unwrap().term();
+    cluster.kill(1);
+    let back = cluster.restart(1).await;
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    assert_eq!((back.leads(), back.known_leader(), back.term()), (None, None, term));
+
+    until("a leader", || cluster.leader().is_some()).await;
+    assert!(cluster.leader().unwrap().term() > term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_closes_the_store_while_entries_are_on_their_way() {
+    let cluster = Cluster::start(3, MetaConfig::default()).await;
+    let leader = cluster.leader().unwrap();
+    cluster.net.slow_ms.store(25_000, std::sync::atomic::Ordering::Relaxed);
+    let policy = quorate_protocol::id::PolicyId(99);
+    let long = Change::CreateGroups { policy, times: vec![i64::MIN; 100] };
+    let pending = leader.propose(long, Instant::now() + Duration::from_secs(1)).await;
+    assert!(matches!(pending, Err(MetaError::Deadline)), "{pending:?}");
+
+    let is_closed = leader.store().unwrap().close();
+    leader.shutdown().await;
+    assert!(is_closed());
+    assert_eq!(leader.failure(), None);
 }

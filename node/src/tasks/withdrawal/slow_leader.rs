@@ -66,10 +66,8 @@ pub(crate) async fn run(cx: Arc<NodeContext>) {
 
 /// Watches this node for as long as it leads. Returns whether it has handed over.
 async fn lead(cx: &NodeContext) -> bool {
-    // The Raft library sends a heartbeat every one and a half intervals, and waits one interval for
-    // the answer.
-    let overdue =
-        Duration::from_millis(cx.config.meta.heartbeat_ms).max(LEADER_CHECK_INTERVAL) * 5 / 2;
+    // The next heartbeat goes out after one interval, and its answer may take another.
+    let overdue = Duration::from_millis(cx.config.meta.heartbeat_ms).max(LEADER_CHECK_INTERVAL) * 2;
     let mut disk = SlownessBucket::default();
     let mut link = SlownessBucket::default();
     let mut pauses = Backoff::new(LEADER_CHECK_INTERVAL, LONGEST_PAUSE);
