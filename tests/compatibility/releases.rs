@@ -236,7 +236,8 @@ async fn check_later_backup(cluster: &Processes) {
     // After the prune, only the files of the new snapshot are left.
     let directory = backup.to_str().unwrap();
     succeed(cluster, &["backup", directory]).await;
-    succeed(cluster, &["backup", "prune", directory, "--keep", "1"]).await;
+    let pruned = cluster.run(&["backup", "prune", directory, "--keep", "1"].map(Into::into)).await;
+    assert_eq!(pruned.code, Some(0), "{}", pruned.stderr);
     assert!(!images().is_disjoint(&released), "no image was reused");
 
     succeed(cluster, &["restore", directory, "--database", "metrics", "--as", "later"]).await;
