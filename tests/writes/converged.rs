@@ -497,7 +497,9 @@ fn a_holder_that_was_removed_is_named_until_the_owner_has_the_batch() {
         }
         cluster.restart(five).await;
         cluster.wait_up(&client, &left).await;
-        owner_lacks(&client, &receipt, five, Lacking::HolderGone { holder: *holder }).await;
+        let (said, _) = ask(&client, &receipt, 3_600).await;
+        let gone = Lacking::HolderGone { holder: *holder };
+        assert_eq!(said.map_err(|no| (no.owner, no.reason)), Err((five, gone)));
 
         cluster.net().heal_all();
         wait_healthy(&client, &left).await;
