@@ -32,8 +32,6 @@ use super::downsampling::{HOUR, Host, MINUTE, SECOND, Scene, pass, plan};
 const FIRST_SEED: u64 = 62_000;
 /// The harness can cut off 32 clients, and a round makes two at most.
 const ROUNDS: u64 = 8;
-const RAW: &str =
-    "CREATE RETENTION POLICY raw ON metrics DURATION 30d REPLICATION 3 SHARD DURATION 1h";
 const QUERIES: [&str; 5] = [
     "plain ON metrics BEGIN SELECT sum(v) AS v INTO archive..:MEASUREMENT FROM raw./cpu|mem/ GROUP BY time(5s), *",
     "total ON archive RESAMPLE FOR 15s BEGIN SELECT sum(v) AS v INTO total FROM metrics.raw.cpu GROUP BY time(5s)",
@@ -93,13 +91,24 @@ async fn write(client: &Client, database: &str, key: Key, value: i64, level: Lev
     }
 }
 
+/// Uses the client's own call, because a statement refuses a retention that is too short for the
+/// query `running`.
+async fn create_source(client: &Client) {
+    let options = PolicyOptions {
+        retention: Some(Duration::from_secs(30 * 24 * HOUR)),
+        shard_duration: Some(Duration::from_secs(HOUR)),
+        replication: Some(3),
+    };
+    client.admin().create_policy("metrics", "raw", &options).await.unwrap();
+}
+
 impl World {
     async fn start(seed: u64) -> Self {
         let mut scene = Scene::empty(plan(3), seed).await;
         for database in ["metrics", "archive"] {
             create_database(&scene.client, database, 3).await;
         }
-        scene.ql(RAW).await;
+        create_source(&scene.client).await;
         let writers = [scene.host(0).await, scene.host(SKEW).await, scene.host(-SKEW).await];
         let origin = scene.next_window(2 * WINDOW).await - 2 * WINDOW;
 
@@ -385,7 +394,8 @@ impl World {
         } else {
             self.run("metrics", "DROP RETENTION POLICY raw ON metrics").await;
             pass(self.dice.below(8)).await;
-            self.run("metrics", RAW).await;
+            self.tell("the source policy is created again");
+            create_source(&self.scene.client).await;
             self.model.lose(&SOURCES, &ALWAYS, self.scene.now() + WINDOW);
         }
     }
