@@ -102,7 +102,7 @@ fn readers_of_vectors(path: &Path) -> String {
             .collect()
     } else if path.extension().is_some_and(|extension| extension == "rs") {
         Some(fs::read_to_string(path).unwrap())
-            .filter(|text| text.contains("vectors("))
+            .filter(|text| text.contains("vectors(") || text.contains("vector("))
             .unwrap_or_default()
     } else {
         String::new()
