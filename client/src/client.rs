@@ -27,10 +27,7 @@ use crate::{
     core::{ClientCore, cluster},
     error::Error,
     error::Explanation,
-    read::{
-        self, StoredRows,
-        run::{TimeLimit, WAIT_FOR_MAJORITY},
-    },
+    read::{StoredRows, run::TimeLimit},
     writer::WriterRegistry,
 };
 
@@ -70,9 +67,6 @@ pub struct Client {
     /// Cancels the background tasks when its last holder is dropped, without waiting for them.
     pub(crate) alive: Arc<DropGuard>,
     writers: Arc<WriterRegistry>,
-    /// The memory limit of each read in bytes, if [`Self::with_read_bytes`] has set one.
-    read_bytes: Option<usize>,
-    keys: Arc<read::KeyRestriction>,
     read_time: TimeLimit,
 }
 
@@ -140,7 +134,6 @@ impl Client {
     #[doc(hidden)]
     #[boxed]
     pub async fn current_map(&self, timeout: Duration) -> Result<Arc<ClusterMap>, Error> {
-        let _wait = self.read_time.wait(WAIT_FOR_MAJORITY);
         cluster::current::current_map(&self.core, timeout).await
     }
 

@@ -163,8 +163,8 @@ pub const METRICS: &[MetricDescription] = &[
     (
         "quorate_client_reads_total",
         Counter,
-        "Reads, by whether they merged all their shards at once, read them in several passes, or got \
-         merged lists of names from the nodes.",
+        "Reads, by whether they merged all their shards at once, read them in several passes, began \
+         with the nearest shards, or got merged lists of names from the nodes.",
     ),
     ("quorate_client_rejected_lines_total", Counter, "Invalid lines in text given to write_lines."),
     (

@@ -52,6 +52,8 @@
 // - `gather` and `outline` save requests when there are many shards.
 // - `sweep` replaces the merge of `series` when there is not enough memory to read all shards at
 //   once.
+// - `nearest` finds the newest or oldest rows of each series without reading the whole history,
+//   and `newest` the newest rows of all series. Both consist of smaller reads.
 // - `run` holds the deadline and the tracing span of a read.
 
 mod aggregate;
@@ -59,6 +61,9 @@ mod deletion_checks;
 mod from_row;
 mod gather;
 mod names;
+mod nearest;
+mod newest;
+mod options;
 mod outlet;
 mod outline;
 mod owners;
@@ -82,8 +87,7 @@ mod value;
 
 use std::{ops::RangeInclusive, sync::Arc};
 
-use bytes::Bytes;
-use quorate_protocol::select::{Evaluator, Output, Selection};
+use quorate_protocol::select::{Output, Selection};
 #[doc(inline)]
 pub use quorate_protocol::{
     aggregate::{FieldWindows, Function, Partial},
@@ -109,17 +113,15 @@ pub use self::{
     typed::TypedStream,
     value::FromValue,
 };
-use self::{owners::budget::PageBudget, prepare::prepared, query::compile, run::TimeLimit};
-pub(crate) use self::{preview::preview_delete, reduce::reduce};
 #[doc(hidden)]
 pub use self::{
-    run::{Deadline, Wait},
+    options::ReadOptions,
+    run::{Deadline, WAIT_FOR_CONNECTION, WAIT_FOR_MAJORITY, Wait},
     serialize::PlainValue,
 };
-use crate::{
-    core::ClientCore,
-    error::{Error, QueryError},
-};
+use self::{owners::budget::PageBudget, prepare::prepared, query::compile, run::TimeLimit};
+pub(crate) use self::{preview::preview_delete, reduce::reduce};
+use crate::{core::ClientCore, error::Error};
 
 /// The range of sensible memory limits for this query, in bytes.
 pub(crate) fn useful_bytes(core: &ClientCore, query: &Query) -> RangeInclusive<usize> {
@@ -129,41 +131,20 @@ pub(crate) fn useful_bytes(core: &ClientCore, query: &Query) -> RangeInclusive<u
     )
 }
 
-/// Restricts the reads of a client handle to certain series, or to the names after a given one.
-#[derive(Clone, Default)]
-pub(crate) struct KeyRestriction {
-    /// The series whose rows and windows are read; empty for all.
-    pub(crate) series: Vec<Bytes>,
-    /// If set, a list of names (such as measurements or tag values) has only the names that sort
-    /// after this one.
-    pub(crate) names_after: Option<Bytes>,
-}
-
-impl KeyRestriction {
-    fn compile(&self, query: &Query, output: Output) -> Result<Evaluator, QueryError> {
-        compile(Selection { series: self.series.clone(), ..query.selection(output) }, 0)
-    }
-}
-
-/// Reads rows. In this function and the following ones, `bytes` limits the total memory of the
-/// read. If it is `None`, the client's settings apply.
+/// Reads rows.
 pub(crate) async fn query(
     core: &Arc<ClientCore>,
     query: &Query,
-    bytes: Option<usize>,
-    keys: &KeyRestriction,
+    options: &ReadOptions,
     time: &TimeLimit,
 ) -> Result<RowStream, Error> {
-    let evaluator = match query.check_rows()? {
-        _ if !keys.series.is_empty() => Some(keys.compile(query, query.output())?),
-        // The read has a memory limit, so have the nodes evaluate it, because they then cut long
-        // series into pieces. A plain scan would deliver each series of a shard whole, however
-        // large it is.
-        None if bytes.is_some() => Some(compile(query.selection(query.output()), 0)?),
-        evaluator => evaluator,
+    query.check_scan()?;
+    let evaluator = options.compile(query, query.output())?;
+    let start = |preparation| match query.limit.filter(|_| query.newest_first) {
+        Some(rows) => newest::start(core, query, rows, options, preparation),
+        None => nearest::series::start(core, query, &evaluator, options, preparation),
     };
-    let start = |preparation| rows::start(core, query, evaluator.as_ref(), bytes, preparation);
-    prepared(core, query, "rows", time, bytes, start).await
+    prepared(core, query, "rows", time, options.bytes, start).await
 }
 
 pub(crate) async fn query_versions(
@@ -171,13 +152,13 @@ pub(crate) async fn query_versions(
     query: &Query,
     time: &TimeLimit,
 ) -> Result<RowStream, Error> {
-    if query.check_rows()?.is_some() {
+    query.check()?;
+    if !query.is_scan() {
         let detail =
             "a read with versions can only filter by measurement, tags, fields and time range";
         return Err(Error::refused(quorate_protocol::code::Code::Invalid, detail));
     }
-    let start =
-        |preparation| rows::scanned(core, query, scan::ShardScanReader::versioned, preparation);
+    let start = |preparation| rows::with_versions(core, query, preparation);
     prepared(core, query, "rows", time, None, start).await
 }
 
@@ -185,12 +166,12 @@ pub(crate) async fn aggregate(
     core: &Arc<ClientCore>,
     query: &Query,
     grid: Grid,
-    bytes: Option<usize>,
-    keys: &KeyRestriction,
+    options: &ReadOptions,
     time: &TimeLimit,
 ) -> Result<WindowStream, Error> {
     query.check_without_rows()?;
-    let evaluator = keys.compile(query, Output::Windows(grid))?;
+    let bytes = options.bytes;
+    let evaluator = options.compile(query, Output::Windows(grid))?;
     let start = |preparation| aggregate::start(core, query, &evaluator, bytes, preparation);
     prepared(core, query, "windows", time, bytes, start).await
 }
@@ -199,18 +180,14 @@ pub(crate) async fn list(
     core: &Arc<ClientCore>,
     query: &Query,
     listed: &Listed,
-    bytes: Option<usize>,
-    keys: &KeyRestriction,
+    options: &ReadOptions,
     time: &TimeLimit,
 ) -> Result<NameStream, Error> {
     query.check_without_rows()?;
-    // Ignore the query's times and fields, because the shards' series indexes cannot filter by
-    // them.
     let Selection { measurement, condition, .. } = query.selection(query.output());
     let all_rows = Selection { measurement, condition, ..Selection::default() };
-    let evaluator = compile(all_rows, query::encoded_bytes(listed))?;
-    let after = keys.names_after.as_ref();
-    let start =
-        |preparation| names::start(core, query, &evaluator, listed, after, bytes, preparation);
-    prepared(core, query, "names", time, bytes, start).await
+    compile(all_rows, query::encoded_bytes(listed))?;
+
+    let start = |preparation| names::start(core, query, listed, options, preparation);
+    prepared(core, query, "names", time, options.bytes, start).await
 }

@@ -36,9 +36,9 @@ use quorate_protocol::{
     hello::{Hello, Introduction},
     id::{ClusterId, Epoch, NodeId},
     message::{
-        Compare, Digest, DiskVitals, Failure, Follow, Gather, Hints, List, ListUnion, Measure,
-        MetaGet, MetaSync, MetaWatch, Ping, Probe, Pull, ReadImage, Repair, Scan, Select, Status,
-        Survey,
+        Compare, Digest, DiskVitals, Failure, Follow, Gather, Hints, List, ListUnion, Locate,
+        Measure, MetaGet, MetaSync, MetaWatch, Ping, Probe, Pull, ReadImage, Repair, Scan, Select,
+        Status, Survey,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -277,6 +277,7 @@ impl Service for NodeService {
                 }
                 List::OP => return stream_in_epoch!(List, names),
                 ListUnion::OP => return stream!(ListUnion, list_union),
+                Locate::OP => return stream!(Locate, locate),
                 Gather::OP => {
                     return match request.message_with_more::<Gather, u32>() {
                         Ok((body, cut)) => services.gather(body, cut, reply).await,

@@ -153,7 +153,9 @@ impl Predicate {
                 Condition::TagsEqual(one, other) => {
                     one == MEASUREMENT_KEY || other == MEASUREMENT_KEY
                 }
-                Condition::Field { .. } | Condition::FieldMatches { .. } => false,
+                Condition::Field { .. }
+                | Condition::FieldMatches { .. }
+                | Condition::MeasurementIn(_) => false,
             }
         }
         tests(&self.tags)
@@ -198,6 +200,10 @@ impl Predicate {
         }
         if [&self.measurement, &self.field].into_iter().flatten().any(Bytes::is_empty) {
             return Err(DeletionError::EmptyName);
+        }
+        // A deletion goes into the metadata's log, which nodes of protocol 1.9 must be able to read.
+        if self.tags.has_measurement_set() {
+            return Err(DeletionError::MeasurementSet);
         }
         let matcher = Matcher::new(&self.tags)?;
         match self.tags.fields().into_iter().next() {
@@ -332,6 +338,9 @@ pub enum DeletionError {
     /// The condition tests a field.
     #[error("a deletion selects by tags and time, but {} is a field", .0.escape_ascii())]
     TestsField(Bytes),
+    /// The condition names a set of measurements in the form that only reads use.
+    #[error("the condition of a deletion cannot have a set of measurements")]
+    MeasurementSet,
     /// The time range is empty.
     #[error("the time range is empty: its start must be before its end")]
     EmptyRange,

@@ -29,6 +29,7 @@ mod grants;
 mod hints;
 mod image;
 mod list_union;
+mod locate;
 mod losses;
 mod meta;
 mod moves;
@@ -75,6 +76,7 @@ pub use self::{
         ReadImage, UploadBegun, WriteImage,
     },
     list_union::{ListUnion, UnionNames},
+    locate::{Locate, Located, LocatedName},
     losses::{LossReported, ReportLoss},
     meta::{Join, Joined, MetaChanged, MetaGet, MetaState, MetaWatch, Propose, Proposed},
     moves::{
@@ -243,6 +245,7 @@ ops! {
     0x0076 Ingest => Ingested: Repair, Counted, Queried, Admins, None;
     0x0078 CheckFormat => FormatChecked: Control, Unused, Once, Admins, None;
     0x0079 ListUnion => UnionNames: Read, Unused, Queried, Readers, Shard;
+    0x007a Locate => Located: Read, Unused, Queried, Readers, Shard;
     0x0080 KeepTurn => TurnKept: Control, Counted, Once, Admins, None;
     0x0081 ReadCheckpoint => CheckpointRead: Control, Unused, Once, Admins, None;
     0x0082 ListArrivedTimes => ArrivedTimesList: Control, Unused, Once, Admins, None;

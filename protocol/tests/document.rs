@@ -43,7 +43,7 @@ messages! {
     MetaChanged Grants GrantList Tokens TokenList Scan Rows Digest Digested Verify Verified
     Shards ShardList Follow Followed Compare Compared Pull Pulled Repair Repaired Fence Fenced
     Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered ListUnion UnionNames
-    Recheck Rechecked ReadVitals Vitals ReadTimes TimesRead ConfirmTime TimeConfirmed AcceptVersions VersionsAccepted
+    Locate Located Recheck Rechecked ReadVitals Vitals ReadTimes TimesRead ConfirmTime TimeConfirmed AcceptVersions VersionsAccepted
     ReportLoss LossReported
     DescribeImage ImageDescribed ReadImage ImageRead BeginUpload UploadBegun WriteImage ImageWritten
     InstallImage ImageInstalled Ingest Ingested MetaExport MetaExported

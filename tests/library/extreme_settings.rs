@@ -7,7 +7,7 @@ use quorate_client::{
     Client, Query, WriteOptions,
     admin::PolicyOptions,
     config::ClientConfig,
-    read::Row,
+    read::{Grid, ReadOptions, Row},
     spool::Spool,
     subscribe::SubscribeOptions,
     write::{LineOptions, line::Precision},
@@ -79,11 +79,23 @@ async fn calls(client: &Client, time: Duration, size: usize) -> Vec<bool> {
     }
 
     let limited = Query::builder("db").limit(size.max(1)).limit_per_series(size.max(1));
-    for client in [client.clone(), client.with_read_bytes(size)] {
+    let newest = limited.clone().newest_first().build().unwrap();
+    let rows = async { client.query(newest).await?.try_collect::<Vec<_>>().await };
+    done.push(rows.await.is_ok());
+    done.push(client.aggregate_every(Query::all("db"), time).await.is_ok());
+
+    let grid = Grid::new(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX), 0);
+    for options in [ReadOptions::default(), ReadOptions::within(size)] {
         for query in [Query::all("db"), limited.clone().build().unwrap()] {
-            let rows = async { client.query(query.clone()).await?.try_collect::<Vec<_>>().await };
+            let rows = async {
+                client
+                    .query_with(query.clone(), options.clone())
+                    .await?
+                    .try_collect::<Vec<_>>()
+                    .await
+            };
             done.push(rows.await.is_ok());
-            let windows = client.aggregate_every(query, time).await;
+            let windows = client.aggregate_with(query, grid.clone(), options.clone()).await;
             done.push(windows.is_ok());
             if let Ok(windows) = windows {
                 done.push(windows.all(async |series| series.is_ok()).await);

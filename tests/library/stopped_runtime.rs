@@ -3,7 +3,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Client, Error, Level, Query, error::Blocked, spool::Spool};
+use quorate_client::{
+    Client, Error, Level, Query, error::Blocked, read::ReadOptions, spool::Spool,
+};
 use quorate_influxql::InfluxQl;
 use quorate_segment::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
@@ -45,7 +47,8 @@ fn every_call_of_a_client_that_outlives_its_runtime_names_the_cause() {
 
             let subscription = client.subscribe("db", None).await.unwrap();
             // With a limit of its own, a read works only while the application waits for it.
-            let rows = client.with_read_bytes(1 << 20).query(Query::all("db")).await.unwrap();
+            let rows =
+                client.query_with(Query::all("db"), ReadOptions::within(1 << 20)).await.unwrap();
             (client, writer, subscription, rows)
         })
         .await;

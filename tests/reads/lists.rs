@@ -9,7 +9,7 @@ use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
 use quorate_client::{
     Client, Error, Level, Query,
     admin::RepairRange,
-    read::{Condition, Listed},
+    read::{Condition, Listed, ReadOptions},
 };
 use quorate_protocol::{code::Code, id::NodeId, message::ListUnion};
 use quorate_tests::harness::{
@@ -339,10 +339,11 @@ fn a_list_goes_on_beside_nodes_that_hang_die_or_restart() {
         }
         // This client takes many pages. It leaves a dead node for other owners, and goes on beside
         // one that has restarted.
-        let small = world.client.with_read_bytes(0);
         for level in [Level::Quorum, Level::All] {
             world.cluster.wait_healthy(&world.client, &world.cluster.ids()).await;
-            let mut names = small.list(Query { level, ..query.clone() }, hosts()).await.unwrap();
+            let query = Query { level, ..query.clone() };
+            let mut names =
+                world.client.list_with(query, hosts(), ReadOptions::within(0)).await.unwrap();
             let mut found = vec![names.next().await.unwrap().unwrap()];
             let failures = metrics.count("quorate_client_query_owners_given_up_total");
             if level == Level::Quorum {

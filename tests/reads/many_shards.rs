@@ -8,7 +8,7 @@ use futures_util::{FutureExt, future::join_all};
 use quorate_client::{
     Batch, Client, Query, WriteOptions,
     config::ClientConfig,
-    read::{Comparison, Condition, Listed, RowStream},
+    read::{Comparison, Condition, Grid, Listed, ReadOptions, RowStream},
 };
 use quorate_protocol::{code::Code, consistency::Level, id::NodeId, point::Point};
 use quorate_tests::harness::{
@@ -86,9 +86,9 @@ fn a_read_with_a_size_keeps_to_it() {
         for level in [Level::One, Level::Quorum] {
             let query = Query { level, ..Query::all("db") };
             let size = *client.read_bytes(&query).start();
-            let small = client.with_read_bytes(size);
+            let small = || ReadOptions::within(size);
             let before = cluster.net().counters();
-            let stream = small.query(query.clone()).await.unwrap();
+            let stream = client.query_with(query.clone(), small()).await.unwrap();
             sleep(Duration::from_secs(1)).await;
             let moved = cluster.net().counters().delivered_bytes - before.delivered_bytes;
             assert!(moved < size as u64 / 2, "{moved} bytes came before any was taken");
@@ -98,7 +98,8 @@ fn a_read_with_a_size_keeps_to_it() {
                 "{piece} of {size}"
             );
 
-            let mut windows = small.aggregate(query, 10).await.unwrap();
+            let mut windows =
+                client.aggregate_with(query, Grid::new(10, 0), small()).await.unwrap();
             let mut counts = (0, 0);
             while let Some(series) = windows.next().await.transpose().unwrap() {
                 for (_, window) in &series.fields[0].windows {

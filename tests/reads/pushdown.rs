@@ -4,7 +4,9 @@
 mod command;
 mod groups;
 mod many_shards;
+mod measurement_sets;
 mod model;
+mod nearest;
 mod question;
 mod statements;
 mod wildcards;
@@ -16,7 +18,7 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use quorate_client::{
     Client, Level, Point, Query, WriteOptions,
     config::ClientConfig,
-    read::{Comparison, Condition, Grid, Listed, Pick, Selector},
+    read::{Comparison, Condition, Grid, Listed, Pick, ReadOptions, Selector},
 };
 use quorate_protocol::{
     change::{Change, PolicySpec},
@@ -47,6 +49,8 @@ const PAGES: &str = "quorate_client_query_pages_total";
 struct World {
     cluster: Cluster,
     client: Client,
+    /// The options with which questions are asked.
+    options: ReadOptions,
     model: Model,
     dice: Dice,
     metrics: PrometheusHandle,
@@ -85,7 +89,9 @@ fn in_world_with(seed: u64, nodes: u64, group_ns: i64, test: impl AsyncFnOnce(&m
         let model = Model::default();
         let dice = Dice::new(seed);
         let metrics = recorder.handle();
-        let mut world = World { cluster, client, model, dice, metrics, version: Version(0) };
+        let options = ReadOptions::default();
+        let mut world =
+            World { cluster, client, options, model, dice, metrics, version: Version(0) };
         test(&mut world).await;
         world.cluster.finish().await;
     });
@@ -144,7 +150,11 @@ impl World {
     }
 
     async fn check(&self, count: usize, levels: &[Level]) {
-        check(&self.client, &self.model, &self.questions(count, levels)).await;
+        self.check_all(&self.questions(count, levels)).await;
+    }
+
+    async fn check_all(&self, questions: &[Question]) {
+        check(&self.client, &self.options, &self.model, questions).await;
     }
 
     /// Checks questions while a node dies, after this many ms.
@@ -153,7 +163,7 @@ impl World {
             sleep(Duration::from_millis(ms)).await;
             self.cluster.crash(node, Keep::Synced);
         };
-        join(check(&self.client, &self.model, questions), crash).await;
+        join(check(&self.client, &self.options, &self.model, questions), crash).await;
     }
 
     async fn restart(&mut self, node: NodeId) {
@@ -178,10 +188,13 @@ impl World {
 
 /// Asks the questions 5 ms apart, so that a fault meets them in every phase, and compares the
 /// answers with the model's.
-async fn check(client: &Client, model: &Model, questions: &[Question]) {
+async fn check(client: &Client, options: &ReadOptions, model: &Model, questions: &[Question]) {
     let asked = (0..).zip(questions).map(|(place, question)| async move {
         sleep(Duration::from_millis(5 * place)).await;
-        let found = question.ask(client).await.unwrap_or_else(|why| panic!("{why}: {question:?}"));
+        let found = question
+            .ask(client, options.clone())
+            .await
+            .unwrap_or_else(|why| panic!("{why}: {question:?}"));
         assert_eq!(found, model.answer(question), "{question:?}");
         !found.is_empty()
     });
@@ -240,7 +253,7 @@ fn answers_that_are_cut_continue_whoever_answers() {
         ];
         let questions =
             questions.map(|(builder, form)| Question { query: builder.build().unwrap(), form });
-        check(&world.client, &world.model, &questions).await;
+        world.check_all(&questions).await;
         assert!(world.metric(COMPARED, "") > 2.0 * 2.0 * 4.0, "too few answers were cut");
 
         // Another owner takes over in the middle of a series.
@@ -273,12 +286,12 @@ fn long_keys_fit_into_the_requests_that_follow_the_first() {
         let long = !Condition::tag("host", "y".repeat(55_000));
         let mixed = long.and(Condition::field("n", Comparison::Equal, 1_i64));
         let query = Query::builder("db").condition(mixed).build().unwrap();
-        check(&world.client, &world.model, &[Question { query, form: Form::Rows }]).await;
+        world.check_all(&[Question { query, form: Form::Rows }]).await;
 
         let small_pages = ClientConfig { query_bytes: 1, ..ClientConfig::default() };
         let client = world.cluster.client_with(small_pages).await;
         let query = Query::builder("db").last_values().build().unwrap();
-        check(&client, &world.model, &[Question { query, form: Form::Rows }]).await;
+        check(&client, &world.options, &world.model, &[Question { query, form: Form::Rows }]).await;
     });
 }
 
@@ -295,12 +308,12 @@ fn series_that_outgrow_a_piece_together_share_the_request_for_their_second_piece
         let points = |rows: std::ops::Range<i64>| {
             rows.flat_map(|row| (0..12).map(move |host| point(host, row))).collect::<Vec<_>>()
         };
-        let client = world.client.with_read_bytes(0);
+        world.options = ReadOptions::within(0);
         let pages = async |world: &World| {
             let before = world.metric(PAGES, "");
             for newest_first in [false, true] {
                 let query = Query { newest_first, level: Level::Quorum, ..Query::all("db") };
-                check(&client, &world.model, &[Question { query, form: Form::Rows }]).await;
+                world.check_all(&[Question { query, form: Form::Rows }]).await;
             }
             // Each of the two reads asks two owners.
             (world.metric(PAGES, "") - before) / 4.0
@@ -345,7 +358,7 @@ fn rows_travel_only_for_the_series_that_differ_and_in_one_request() {
                 [world.metric(COMPARED, "agreed"), world.metric(COMPARED, "differed"), pages, bytes]
             };
             let before = now();
-            check(&world.client, &world.model, &question).await;
+            world.check_all(&question).await;
             let after = now();
             [0, 1, 2, 3].map(|at| after[at] - before[at])
         };
@@ -373,7 +386,7 @@ fn a_list_of_many_shards_has_the_names_that_any_one_owner_lacks() {
         world.write_without(lacking.map(|node| (node, point(&format!("not{node}"), 1)))).await;
 
         let form = Form::Names(Listed::TagValues(vec!["host".into()]));
-        check(&world.client, &world.model, &[Question { query: Query::all("db"), form }]).await;
+        world.check_all(&[Question { query: Query::all("db"), form }]).await;
         assert!(world.metric("quorate_client_reads_total", "unions") > 0.0);
     });
 }
@@ -427,6 +440,6 @@ fn a_disputed_series_continues_where_its_shortest_piece_has_ended() {
 
         let condition = Condition::field("n", Comparison::Greater, 0_i64);
         let query = Query::builder("db").condition(condition).limit_per_series(1).build().unwrap();
-        check(&world.client, &world.model, &[Question { query, form: Form::Rows }]).await;
+        world.check_all(&[Question { query, form: Form::Rows }]).await;
     });
 }

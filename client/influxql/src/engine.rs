@@ -14,6 +14,7 @@ use quorate_client::{
     Advice, Client, Level,
     admin::{ClusterMap, Definitions},
     error::Code,
+    read::{Deadline, ReadOptions, Wait},
 };
 use quorate_protocol::{boxed, point::time::unix_ns};
 use tokio::{sync::Semaphore, task::spawn_blocking};
@@ -33,7 +34,7 @@ use crate::{
     rights::{Need, Role},
     running::{QueryRegistry, RunningQuery},
     show::{self, catalog},
-    source::Source,
+    source::{ClusterSource, Source},
     syntax::{MOST_WORK, MinuteRetentions, SyntaxTreeSize, parse_counted, shorten},
     written::WriteCounter,
 };
@@ -128,6 +129,8 @@ pub struct Engine {
     client: Option<Client>,
     /// Whether that client is the source itself.
     reads_from_client: bool,
+    /// The deadline that all reads of a query share, if it has one.
+    deadline: Option<Deadline>,
     governor: Governor,
     /// Whether deletions are limited to the policy of their context.
     deletes_in_policy: bool,
@@ -165,6 +168,7 @@ impl Engine {
             source,
             client: None,
             reads_from_client: false,
+            deadline: None,
             governor,
             deletes_in_policy: false,
             short_retentions: ShortRetentions::Allowed,
@@ -184,10 +188,10 @@ impl Engine {
     }
 
     /// Returns the same engine, whose reads report to `deadline` what they are waiting for.
-    pub(crate) fn until(mut self, deadline: quorate_client::read::Deadline) -> Self {
-        self.client = self.client.map(|client| client.with_deadline(deadline));
-        if let Some(client) = self.client.as_ref().filter(|_| self.reads_from_client) {
-            self.source = Arc::new(client.clone());
+    pub(crate) fn until(mut self, deadline: Deadline) -> Self {
+        self.deadline = Some(deadline);
+        if let Some(cluster) = self.cluster_source().filter(|_| self.reads_from_client) {
+            self.source = Arc::new(cluster);
         }
         self
     }
@@ -507,19 +511,25 @@ impl Engine {
 
     /// Tells the deadline that the statement is waiting for the cluster. This is for statements
     /// that read no rows.
-    fn wait_for_cluster(&self) -> Option<quorate_client::read::Wait> {
-        self.client.as_ref()?.note_wait("the cluster to carry out the statement")
+    fn wait_for_cluster(&self) -> Option<Wait> {
+        Some(self.deadline.as_ref()?.wait("the cluster to carry out the statement".to_owned()))
+    }
+
+    /// The engine's client as a source whose reads share the deadline.
+    fn cluster_source(&self) -> Option<ClusterSource> {
+        let options = ReadOptions { deadline: self.deadline.clone(), ..ReadOptions::default() };
+        Some(ClusterSource { client: self.client.clone()?, options })
     }
 
     /// Returns the map for a list of metadata. Except at level one, a majority has confirmed it, so
     /// that the list has every change that was complete before.
     pub(crate) async fn map_to_list(&self, level: Level) -> Result<Arc<ClusterMap>, Error> {
-        let Some(client) = &self.client else { return Ok(self.source.map()) };
+        let Some(cluster) = self.cluster_source() else { return Ok(self.source.map()) };
         if matches!(level, Level::Any | Level::One) {
-            return manage::fresh_map(client).await;
+            return manage::fresh_map(&cluster.client).await;
         }
 
-        client.confirm(level).await.map_err(|error| match error {
+        cluster.confirm(level).await.map_err(|error| match error {
             Error::Cluster(
                 error @ quorate_client::Error::Refused { code: Code::Unavailable, .. },
             ) => {
@@ -528,7 +538,7 @@ impl Engine {
             }
             other => other,
         })?;
-        Ok(client.map())
+        Ok(cluster.map())
     }
 
     pub(crate) fn cluster(&self) -> Result<&Client, Error> {

@@ -8,7 +8,7 @@
 //!   them by `GROUP BY` group.
 //! - `stage` runs the rows through `pipeline`s, `join`s their outputs, and computes the result
 //!   columns. `zip` joins many small groups at once.
-//! - `together` lets the scans of many measurements share reads.
+//! - `read_ahead` lets the scans of many measurements share reads.
 //! - `stretches` reads a few shards at a time, and ends a read of first or last rows early.
 //! - `lookup` asks the shards for the names that planning needs.
 //! - `seed` finds the values with which `fill(previous, 30d)` begins.
@@ -36,6 +36,7 @@ mod piece;
 mod pipeline;
 mod portions;
 mod rank;
+mod read_ahead;
 mod regroup;
 mod repeat;
 mod scan;
@@ -43,7 +44,6 @@ mod seed;
 mod shape;
 mod stage;
 mod stretches;
-mod together;
 mod typed_parts;
 mod zip;
 
@@ -63,8 +63,8 @@ pub(crate) use self::explain::explain;
 use self::{
     occupied::OccupiedRows,
     piece::{GroupTagValues, PieceStream, QueryExecution},
+    read_ahead::ReadAheadSource,
     stage::StageOperator,
-    together::ReadAheadSource,
     typed_parts::TypedParts,
 };
 use crate::{

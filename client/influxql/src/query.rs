@@ -204,7 +204,10 @@ impl Query {
             engine = Engine::new(client, Limits { timeout_ms, ..Limits::default() });
         }
 
-        let deadline = timeout.map(Deadline::after);
+        let deadline = timeout.map(|timeout| match engine.cluster() {
+            Ok(client) => client.read_deadline(timeout),
+            Err(_) => Deadline::after(timeout),
+        });
         if let Some(deadline) = &deadline {
             engine = engine.until(deadline.clone());
         }

@@ -1,17 +1,17 @@
 //! The interface through which statements access data: the cluster map, and the reads and writes of
 //! the client library.
 //!
-//! Invariant: a source answers as [`Client`] does. Series ascend by key, the pieces of a series are
+//! Invariant: a source answers as [`Client`](quorate_client::Client) does. Series ascend by key, the pieces of a series are
 //! consecutive, and a stream that ends without an error is complete.
 
-use std::{sync::Arc, time::Duration};
+mod cluster;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::{
-    Stream, StreamExt, TryFutureExt, TryStreamExt, future::BoxFuture, stream::BoxStream,
-};
+use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream::BoxStream};
 use quorate_client::{
-    Batch, Client, Level, Query, WriteOptions,
+    Batch, Level, Query,
     read::{Reduced, Rows, SeriesWindows},
 };
 use quorate_protocol::{
@@ -19,13 +19,11 @@ use quorate_protocol::{
     select::{Grid, Grouping, Listed},
 };
 
+pub(crate) use self::cluster::ClusterSource;
 use crate::error::Error;
 
 /// InfluxDB's name for the first policy of a database, which dashboards often spell out.
 pub(crate) const AUTOGEN: &str = "autogen";
-
-/// How long the nodes get to confirm that a map is current.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The answer to a read. The read begins when the stream is first polled, and ends when it is
 /// dropped.
@@ -35,17 +33,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// stops the read.
 pub type Items<T> = BoxStream<'static, Result<T, Error>>;
 
-/// A subset of the series keys of a policy, across all its measurements.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub enum Keys {
-    /// Rows and windows are read only of the series with these keys, which ascend.
-    Series(Vec<Bytes>),
-    /// Lists have only the names after these bytes.
-    After(Bytes),
-}
-
-/// The data that statements read and write. [`Client`] is the source for a cluster.
+/// The data that statements read and write. [`Client`](quorate_client::Client) is the source for a cluster.
 pub trait Source: Send + Sync + 'static {
     /// The databases, policies, measurements and fields that are known now. After a read at some
     /// level, the map is as current as [`Self::confirm`] would have made it.
@@ -60,7 +48,7 @@ pub trait Source: Send + Sync + 'static {
     /// The partial aggregates of a query, for each series, field and window.
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows>;
 
-    /// The aggregates of a query by group and window, as [`Client::reduce`] gives them. By default
+    /// The aggregates of a query by group and window, as [`reduce`](quorate_client::Client::reduce) gives them. By default
     /// they come by series.
     fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
         by_series(self, query, Some(grouping.grid))
@@ -75,10 +63,15 @@ pub trait Source: Send + Sync + 'static {
         None
     }
 
-    /// Returns the same source, restricted to some keys. If a source does not support this, each
-    /// measurement of a statement is read separately.
-    fn narrowed(&self, _keys: Keys) -> Option<Arc<dyn Source>> {
+    /// Returns the same source, whose lists have only the names after these bytes.
+    fn listing_after(&self, _name: Bytes) -> Option<Arc<dyn Source>> {
         None
+    }
+
+    /// Whether a query may name a set of measurements in its condition. Otherwise each measurement
+    /// of a statement is read separately.
+    fn reads_measurement_sets(&self) -> bool {
+        false
     }
 
     /// Stores points. It is an error if some are too old for the policy.
@@ -124,7 +117,8 @@ macro_rules! forward {
     (@groups $inner:expr) => { forward!($inner, groups(query: quorate_client::Query, by: Grouping) -> Items<(Bytes, Reduced)>); };
     (@list $inner:expr) => { forward!($inner, list(query: quorate_client::Query, listed: Listed) -> Items<Bytes>); };
     (@within $inner:expr) => { forward!($inner, within(query: &quorate_client::Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)>); };
-    (@narrowed $inner:expr) => { forward!($inner, narrowed(keys: source::Keys) -> Option<Arc<dyn Source>>); };
+    (@listing_after $inner:expr) => { forward!($inner, listing_after(name: Bytes) -> Option<Arc<dyn Source>>); };
+    (@reads_measurement_sets $inner:expr) => { forward!($inner, reads_measurement_sets() -> bool); };
     (@look_back_floor $inner:expr) => { forward!($inner, look_back_floor() -> Option<i64>); };
     (@copies $inner:expr) => { forward!($inner, copies(measurement: &[u8]) -> bool); };
     (@skip_failed $inner:expr) => { forward!($inner, skip_failed(measurement: &[u8], error: Error) -> Result<(), Error>); };
@@ -190,77 +184,4 @@ pub fn policy<'m>(database: &'m Database, name: Option<&str>) -> Result<&'m Poli
     let default = || database.policy_named(None).filter(|_| name == Some(AUTOGEN));
     let found = database.policy_named(name).or_else(default);
     found.ok_or_else(|| Error::PolicyNotFound(name.unwrap_or("the default policy").to_owned()))
-}
-
-impl Source for Client {
-    fn map(&self) -> Arc<ClusterMap> {
-        Self::map(self)
-    }
-
-    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(async move {
-            match level {
-                Level::Any | Level::One => Ok(self.connected(CONFIRM_TIMEOUT).await?),
-                _ => Ok(self.current_map(CONFIRM_TIMEOUT).await.map(drop)?),
-            }
-        })
-    }
-
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        let client = self.clone();
-        items(async move { client.query(query).await })
-    }
-
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        let client = self.clone();
-        items(async move { client.aggregate_by(query, grid).await })
-    }
-
-    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        let client = self.clone();
-        items(async move { client.reduce(query, grouping).await })
-    }
-
-    fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
-        let client = self.clone();
-        items(async move { Self::list(&client, query, listed).await })
-    }
-
-    fn within(&self, query: &Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)> {
-        let useful = self.read_bytes(query);
-        let bytes = bytes.min(*useful.end()).max(*useful.start());
-        Some((Arc::new(self.with_read_bytes(bytes)), bytes))
-    }
-
-    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
-        Some(Arc::new(match keys {
-            Keys::Series(series) => self.with_series(series),
-            Keys::After(name) => self.with_names_after(name),
-        }))
-    }
-
-    fn write<'a>(
-        &'a self,
-        database: &'a str,
-        policy: &'a str,
-        level: Level,
-        batch: &'a Batch,
-    ) -> BoxFuture<'a, Result<(), Error>> {
-        let retention_policy = Some(policy.to_owned());
-        let options =
-            WriteOptions { consistency: level, retention_policy, ..self.options().clone() };
-        Box::pin(async move {
-            let dropped = Self::write(self, database, batch, &options).await?.dropped;
-            dropped.map_or(Ok(()), |dropped| Err(Error::BeyondRetention(dropped.points)))
-        })
-    }
-}
-
-fn items<T, S>(
-    started: impl Future<Output = Result<S, quorate_client::Error>> + Send + 'static,
-) -> Items<T>
-where
-    S: Stream<Item = Result<T, quorate_client::Error>> + Send + 'static,
-{
-    started.try_flatten_stream().map_err(Error::from).boxed()
 }

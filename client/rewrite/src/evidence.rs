@@ -195,6 +195,8 @@ pub(super) fn tests_only_kept_tags(condition: &Condition, query: &Query) -> bool
         Condition::Not(inner) => tests_only_kept_tags(inner, query),
         Condition::TagIn { key, .. } | Condition::TagMatches { key, .. } => is_kept(key),
         Condition::TagsEqual(one, other) => is_kept(one) && is_kept(other),
-        Condition::Field { .. } | Condition::FieldMatches { .. } => false,
+        Condition::Field { .. } | Condition::FieldMatches { .. } | Condition::MeasurementIn(_) => {
+            false
+        }
     }
 }

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use quorate_client::{Bytes, Client, Query};
+use quorate_client::{Bytes, Client, Query, read::ReadOptions};
 use quorate_protocol::{
     point::key::{measurement_of, unescape_measurement},
     rows::Rows,
@@ -45,10 +45,11 @@ pub(super) async fn scan(
     limit: usize,
     each: &mut (dyn FnMut(&Bytes, &Rows) + Send),
 ) -> Result<bool> {
-    let client = client.with_read_bytes(READ_BYTES.max(*client.read_bytes(query).start()));
+    let memory = ReadOptions::within(READ_BYTES.max(*client.read_bytes(query).start()));
     let mut bytes = 0;
     for keys in if series.is_empty() { vec![series] } else { split_into_requests(series) } {
-        let mut stream = client.with_series(keys.to_vec()).query(query.clone()).await?;
+        let options = ReadOptions { series: keys.to_vec(), ..memory.clone() };
+        let mut stream = client.query_with(query.clone(), options).await?;
         while let Some((key, rows)) = stream.next().await.transpose()? {
             bytes += rows.approximate_bytes() + rows.len() * key.len();
             for column in &rows.columns {

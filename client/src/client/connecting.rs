@@ -13,10 +13,7 @@ use tokio::time::Instant;
 
 use super::{Client, ClientBuilder};
 use crate::{
-    config::deadline_in,
-    core::ClientCore,
-    error::Error,
-    read::run::{TimeLimit, WAIT_FOR_CONNECTION},
+    config::deadline_in, core::ClientCore, error::Error, read::run::TimeLimit,
     writer::WriterRegistry,
 };
 
@@ -25,14 +22,7 @@ impl Client {
     pub(super) fn new(core: Arc<ClientCore>) -> Self {
         let alive = Arc::new(core.cancel.clone().drop_guard());
         let writers = Arc::new(WriterRegistry::new(Arc::clone(&core), Arc::clone(&alive)));
-        Self {
-            core,
-            alive,
-            writers,
-            read_bytes: None,
-            keys: Arc::default(),
-            read_time: TimeLimit::None,
-        }
+        Self { core, alive, writers, read_time: TimeLimit::None }
     }
 
     /// Returns a builder for the settings of a client. [`ClientBuilder::connect`] then creates the
@@ -92,7 +82,6 @@ impl Client {
     /// Cancel safe. Cancelling the call only ends the wait.
     #[boxed]
     pub async fn connected(&self, timeout: Duration) -> Result<(), Error> {
-        let _wait = self.read_time.wait(WAIT_FOR_CONNECTION);
         self.core.reached(deadline_in(timeout)).await
     }
 

@@ -4,15 +4,15 @@
 
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
-use quorate_protocol::{aggregate::Windows, boxed};
+use quorate_protocol::{aggregate::Windows, boxed, select::Condition};
 
 use super::Client;
 use crate::{
     admin::DeleteQuery,
     error::Error,
     read::{
-        self, Affected, FromRow, Grid, Grouping, Listed, NameStream, Query, ReducedStream,
-        RowStream, TypedStream, WindowStream, run::TimeLimit,
+        self, Affected, FromRow, Grid, Grouping, Listed, NameStream, Query, ReadOptions,
+        ReducedStream, RowStream, TypedStream, WindowStream, run::TimeLimit,
     },
     subscribe::{self, SubscribeOptions, Subscription},
 };
@@ -48,7 +48,20 @@ impl Client {
     /// Cancel safe. Cancelling the call stops the read.
     #[boxed]
     pub async fn query(&self, query: Query) -> Result<RowStream, Error> {
-        read::query(&self.core, &query, self.read_bytes, &self.keys, &self.read_time).await
+        self.query_with(query, ReadOptions::default()).await
+    }
+
+    /// [`Self::query`] with options.
+    ///
+    /// # Errors
+    /// As [`Self::query`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call stops the read.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn query_with(&self, query: Query, options: ReadOptions) -> Result<RowStream, Error> {
+        read::query(&self.core, &query, &options, &options.time_limit(&self.read_time)).await
     }
 
     /// Reads rows as [`Self::query`] does, together with the version of each value. Values with the
@@ -157,8 +170,26 @@ impl Client {
     /// Cancel safe. Cancelling the call stops the read.
     #[boxed]
     pub async fn aggregate_by(&self, query: Query, grid: Grid) -> Result<WindowStream, Error> {
-        read::aggregate(&self.core, &query, grid, self.read_bytes, &self.keys, &self.read_time)
-            .await
+        self.aggregate_with(query, grid, ReadOptions::default()).await
+    }
+
+    /// [`Self::aggregate_by`] with options.
+    ///
+    /// # Errors
+    /// As [`Self::aggregate_by`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call stops the read.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn aggregate_with(
+        &self,
+        query: Query,
+        grid: Grid,
+        options: ReadOptions,
+    ) -> Result<WindowStream, Error> {
+        let time = options.time_limit(&self.read_time);
+        read::aggregate(&self.core, &query, grid, &options, &time).await
     }
 
     /// Aggregates the rows of a query by group of series and by window. For many series this costs
@@ -182,7 +213,26 @@ impl Client {
     /// Cancel safe. Cancelling the call stops the read.
     #[boxed]
     pub async fn reduce(&self, query: Query, grouping: Grouping) -> Result<ReducedStream, Error> {
-        read::reduce(&self.core, query, grouping, self.read_bytes, &self.read_time).await
+        self.reduce_with(query, grouping, ReadOptions::default()).await
+    }
+
+    /// [`Self::reduce`] with options.
+    ///
+    /// # Errors
+    /// As [`Self::reduce`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call stops the read.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn reduce_with(
+        &self,
+        query: Query,
+        grouping: Grouping,
+        options: ReadOptions,
+    ) -> Result<ReducedStream, Error> {
+        let time = options.time_limit(&self.read_time);
+        read::reduce(&self.core, query, grouping, &options, &time).await
     }
 
     /// Lists the keys of the series that a query selects. This is [`Self::list`] with
@@ -211,7 +261,26 @@ impl Client {
     /// Cancel safe. Cancelling the call stops the read.
     #[boxed]
     pub async fn list(&self, query: Query, listed: Listed) -> Result<NameStream, Error> {
-        read::list(&self.core, &query, &listed, self.read_bytes, &self.keys, &self.read_time).await
+        self.list_with(query, listed, ReadOptions::default()).await
+    }
+
+    /// [`Self::list`] with options.
+    ///
+    /// # Errors
+    /// As [`Self::list`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call stops the read.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn list_with(
+        &self,
+        query: Query,
+        listed: Listed,
+        options: ReadOptions,
+    ) -> Result<NameStream, Error> {
+        let time = options.time_limit(&self.read_time);
+        read::list(&self.core, &query, &listed, &options, &time).await
     }
 
     /// Returns a clone whose reads each have `timeout` for their whole run, from the call until
@@ -227,8 +296,7 @@ impl Client {
     /// A read that has finished in time never fails afterwards, however late you take its results.
     /// But a read works only [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes)
     /// ahead of you, and an InfluxQL query only one chunk ahead. So you must consume a larger
-    /// result within the timeout. With [`Self::with_read_bytes`], and for stored rows, a read works
-    /// only while you wait for it.
+    /// result within the timeout. A read of stored rows works only while you wait for it.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -252,57 +320,22 @@ impl Client {
         }
     }
 
-    /// Returns a clone whose reads all share one deadline. This is for a query that consists of
-    /// several reads.
+    /// Returns a deadline that several reads of this client can share through their
+    /// [`ReadOptions`].
     #[doc(hidden)]
     #[must_use]
-    pub fn with_deadline(&self, deadline: read::Deadline) -> Self {
-        let deadline = deadline.of(Arc::downgrade(&self.core));
-        Self { read_time: TimeLimit::Shared(deadline), ..self.clone() }
+    pub fn read_deadline(&self, timeout: Duration) -> read::Deadline {
+        read::Deadline::after(timeout).of(Arc::downgrade(&self.core))
     }
 
-    /// Records what the query is waiting for, until the returned guard is dropped. If the deadline
-    /// of [`Self::with_deadline`] passes meanwhile, the error includes the text `what`.
+    /// Whether the nodes that this client is connected to can read a set of measurements.
     #[doc(hidden)]
     #[must_use]
-    pub fn note_wait(&self, what: &str) -> Option<read::Wait> {
-        self.read_time.wait(what)
+    pub fn reads_measurement_sets(&self) -> bool {
+        self.core.all_speak(Condition::MEASUREMENT_SETS_MINOR)
     }
 
-    /// Returns a clone whose queries, aggregates and lists each keep all their buffers within
-    /// `bytes`, in place of [`query_bytes`](crate::config::ClientConfig::query_bytes) and
-    /// [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes). [`Self::read_bytes`]
-    /// returns the sensible range of sizes.
-    ///
-    /// A long series then always comes in pieces, and rows have no versions. A read takes more than
-    /// `bytes` only if a single row or window is larger than its share.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_read_bytes(&self, bytes: usize) -> Self {
-        Self { read_bytes: Some(bytes), ..self.clone() }
-    }
-
-    /// Returns a clone whose queries and aggregates read only the series with these canonical keys,
-    /// which may be of many measurements. The keys must ascend, and count towards the size of a
-    /// query. An empty list stands for all series. If keys are given, the rows come without their
-    /// versions.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_series(&self, series: Vec<bytes::Bytes>) -> Self {
-        let keys = read::KeyRestriction { series, names_after: self.keys.names_after.clone() };
-        Self { keys: Arc::new(keys), ..self.clone() }
-    }
-
-    /// Returns a clone whose `list` calls return only the names that sort after `after`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_names_after(&self, after: bytes::Bytes) -> Self {
-        let keys =
-            read::KeyRestriction { series: self.keys.series.clone(), names_after: Some(after) };
-        Self { keys: Arc::new(keys), ..self.clone() }
-    }
-
-    /// Returns the sensible range of [`Self::with_read_bytes`] for a query: from the minimum that
+    /// Returns the sensible range of [`ReadOptions::bytes`] for a query: from the minimum that
     /// it needs, to the size above which it gets no faster. The minimum is 48 KiB for each replica
     /// that is read. With more than 128 replicas it is about 4 MiB plus 256 bytes for each, and the
     /// read visits its shards a few at a time.

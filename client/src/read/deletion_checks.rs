@@ -179,6 +179,6 @@ fn tested_keys<'c>(
         }
         // A series that lacks either tag may be selected, depending on the other tag.
         Condition::TagsEqual(one, other) => keys.extend([(one, true), (other, true)]),
-        Condition::Field { .. } | Condition::FieldMatches { .. } => {}
+        Condition::Field { .. } | Condition::FieldMatches { .. } | Condition::MeasurementIn(_) => {}
     }
 }

@@ -5,6 +5,9 @@
 //! are too few, the client requests the remaining names shard by shard. That path handles every
 //! kind of failure.
 //!
+//! Each name comes with the index of a shard before which no shard has it. That is exact only if
+//! the nodes have answered `Locate`.
+//!
 //! Invariant: a name is listed once if any asked owner of any shard has it. The owners' answers
 //! therefore need not be compared with each other.
 
@@ -20,19 +23,20 @@ use bytes::Bytes;
 use futures_core::Stream;
 use quorate_protocol::{
     id::{MetaIndex, ShardId},
-    message::{List, Names, Question},
-    select::{Evaluator, Listed},
+    message::{List, ListUnion, Locate, Names, Question},
+    select::{Listed, Selection},
 };
 
 use super::{
     gather::MIN_GATHERED_SHARDS,
+    options::ReadOptions,
     outlet::{ResultReceiver, ResultSender, SeriesJoin},
     owners::{
         QuorumReader,
         budget::PageBudget,
         fetch::PageParameters,
         pages::{PagedRequest, piece},
-        union,
+        union::{self, UnionRequest},
     },
     plan::{ShardReadPlan, plan},
     prepare::ReadPreparation,
@@ -50,7 +54,7 @@ use crate::{core::ClientCore, error::Error};
 /// stops the read.
 #[derive(Debug)]
 pub struct NameStream {
-    receiver: ResultReceiver<()>,
+    receiver: ResultReceiver<usize>,
 }
 
 impl NameStream {
@@ -68,32 +72,57 @@ impl Stream for NameStream {
     type Item = Result<Bytes, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.receiver.poll_next(context).map_ok(|(name, ())| name)
+        self.receiver.poll_next(context).map_ok(|(name, _)| name)
     }
 }
 
-/// Starts to list the names of the series that `evaluator` selects, in the shards of a query.
+/// Starts to list the names of the series that a query selects.
 pub(super) fn start(
     core: &Arc<ClientCore>,
     query: &Query,
-    evaluator: &Evaluator,
     listed: &Listed,
-    after: Option<&Bytes>,
-    bytes: Option<usize>,
+    options: &ReadOptions,
     preparation: ReadPreparation,
 ) -> Result<NameStream, Error> {
     let budget = |owners| {
-        PageBudget::within(bytes, core.config.query_bytes, owners, false).for_limit(query.limit)
+        PageBudget::within(options.bytes, core.config.query_bytes, owners, false)
+            .for_limit(query.limit)
     };
     let mut shards = plan(core, query, budget)?;
     for shard in &mut shards {
-        shard.after = after.cloned();
+        shard.after.clone_from(&options.after);
     }
+    Ok(NameStream { receiver: list(core, query, listed, shards, false, preparation) })
+}
 
+/// Starts to list the names in `shards`. Each name comes with the index of a shard before which no
+/// shard has it.
+pub(super) fn locate(
+    core: &Arc<ClientCore>,
+    query: &Query,
+    listed: &Listed,
+    shards: Vec<ShardReadPlan>,
+    preparation: ReadPreparation,
+) -> ResultReceiver<usize> {
+    let query = Query { limit: None, limit_per_series: None, ..query.clone() };
+    list(core, &query, listed, shards, core.all_speak(Locate::MINOR), preparation)
+}
+
+fn list(
+    core: &Arc<ClientCore>,
+    query: &Query,
+    listed: &Listed,
+    shards: Vec<ShardReadPlan>,
+    locates: bool,
+    preparation: ReadPreparation,
+) -> ResultReceiver<usize> {
+    // Ignore the query's times and fields, because the shards' series indexes cannot filter by
+    // them.
+    let Selection { measurement, condition, .. } = query.selection(query.output());
     let listed = listed.clone();
     let first_pages = (shards.len() >= MIN_GATHERED_SHARDS).then(|| Question::List {
-        measurement: evaluator.selection().measurement.clone(),
-        condition: evaluator.selection().condition.clone(),
+        measurement: measurement.clone(),
+        condition: condition.clone(),
         listed: listed.clone(),
     });
 
@@ -102,8 +131,8 @@ pub(super) fn start(
     let request = Arc::new(List {
         shard: ShardId(0),
         meta_index: MetaIndex(0),
-        measurement: evaluator.selection().measurement.clone(),
-        condition: evaluator.selection().condition.clone(),
+        measurement,
+        condition,
         listed,
         after: None,
         limit: 0,
@@ -113,16 +142,16 @@ pub(super) fn start(
     let open = move |shard| QuorumReader::new(shard, Arc::clone(&request), None);
 
     let by_shard = QueryReadPlan { shards, outline: None, first_pages, open };
-    let read_plan = UnionsFirst { list, by_shard };
-    Ok(NameStream {
-        receiver: merged(core, query, read_plan, NameDeduplicator::default(), preparation),
-    })
+    let read_plan = UnionsFirst { list, locates, by_shard };
+    merged(core, query, read_plan, NameDeduplicator::default(), preparation)
 }
 
 /// Lists names by asking each node for the union of the names in all its shards. If that fails, it
 /// requests the remaining names shard by shard.
 struct UnionsFirst<F> {
     list: Arc<List>,
+    /// Whether the nodes are asked for the first shard that has each name.
+    locates: bool,
     by_shard: QueryReadPlan<F>,
 }
 
@@ -139,11 +168,14 @@ impl<F: FnMut(ShardReadPlan) -> QuorumReader<List> + Send + 'static> ReadStrateg
         limit: Option<usize>,
     ) -> Result<(), Error> {
         let shards = &mut self.by_shard.shards;
-        // For series keys, do not ask the nodes for the union over their shards. Nodes cache such
-        // unions, and a list of series keys is long and seldom requested again, so it would only
-        // evict more useful lists.
-        let uses_unions = shards.len() >= MIN_GATHERED_SHARDS && self.list.listed != Listed::Series;
-        if uses_unions && read_unions(shards, &self.list, results).await {
+        let is_listed = if self.locates {
+            read_unions::<Locate>(shards, &self.list, results).await
+        } else {
+            // Nodes remember a union. That pays for many shards, and for all measurements of one.
+            let pays = shards.len() >= MIN_GATHERED_SHARDS || self.list.measurement.is_none();
+            pays && read_unions::<ListUnion>(shards, &self.list, results).await
+        };
+        if is_listed {
             metrics::counter!("quorate_client_reads_total", "way" => "unions").increment(1);
             return Ok(());
         }
@@ -154,7 +186,7 @@ impl<F: FnMut(ShardReadPlan) -> QuorumReader<List> + Send + 'static> ReadStrateg
 /// Asks each node for the union of the names in its shards, and merges the answers into `outlet`.
 /// Returns whether the whole list was delivered. If not, each of the `shards` is set to continue
 /// after the last delivered name.
-async fn read_unions(
+async fn read_unions<R: UnionRequest>(
     shards: &mut [ShardReadPlan],
     list: &List,
     results: &mut ResultSender<NameDeduplicator>,
@@ -162,7 +194,9 @@ async fn read_unions(
     let mut excluded = Vec::new();
     loop {
         let failed = Arc::new(OnceLock::new());
-        let Some(readers) = union::readers(shards, list, &excluded, &failed) else { return false };
+        let Some(readers) = union::readers::<R>(shards, list, &excluded, &failed) else {
+            return false;
+        };
         let readers: Vec<_> = readers.into_iter().map(|reader| (Bytes::new(), reader)).collect();
         if ShardMerge::new(readers, None).run(results).await.is_ok() {
             return true;
@@ -178,24 +212,24 @@ async fn read_unions(
 }
 
 /// A `CombineReplicasFn` function that ignores the owners' entries, for reads that need only the
-/// key.
-fn presence<E, F>(_: &[Option<&E>]) -> Result<(), F> {
-    Ok(())
+/// key. It claims no more than that the name may be in the first shard.
+fn presence<E, F>(_: &[Option<&E>]) -> Result<usize, F> {
+    Ok(0)
 }
 
 /// Reads the names of one shard.
 impl ShardSeriesReader for QuorumReader<List> {
-    type Piece = ();
+    type Piece = usize;
 
     fn paging(&mut self) -> &mut dyn PageScheduling {
         self
     }
 
-    fn bytes((): &()) -> usize {
+    fn bytes(_: &usize) -> usize {
         0
     }
 
-    async fn read(&mut self) -> Result<Option<(Bytes, ())>, Error> {
+    async fn read(&mut self) -> Result<Option<(Bytes, usize)>, Error> {
         self.next(presence).await
     }
 }
@@ -231,26 +265,29 @@ impl PagedRequest for List {
 struct NameDeduplicator {
     /// The name that was delivered last.
     last: Option<Bytes>,
+    /// The least index of a shard that may have the current name.
+    first_shard: Option<usize>,
 }
 
 impl SeriesJoin for NameDeduplicator {
-    type Piece = ();
-    type Item = ();
+    type Piece = usize;
+    type Item = usize;
 
-    fn add(&mut self, _: &Bytes, (): ()) -> Option<()> {
+    fn add(&mut self, _: &Bytes, shard: usize) -> Option<usize> {
+        self.first_shard = Some(self.first_shard.map_or(shard, |first| first.min(shard)));
         None
     }
 
-    fn end(&mut self, name: &Bytes) -> Option<()> {
+    fn end(&mut self, name: &Bytes) -> Option<usize> {
         self.last = Some(name.clone());
-        Some(())
+        Some(self.first_shard.take().unwrap_or(0))
     }
 
-    fn keep(&self, (): &mut (), most: usize) -> usize {
+    fn keep(&self, _: &mut usize, most: usize) -> usize {
         most.min(1)
     }
 
-    fn bytes((): &()) -> usize {
+    fn bytes(_: &usize) -> usize {
         0
     }
 }

@@ -145,6 +145,11 @@ impl<T> ResultReceiver<T> {
         Poll::Ready(())
     }
 
+    /// Returns the next series, or `None` at the end. This is cancel safe.
+    pub(super) async fn next(&mut self) -> Result<Option<(Bytes, T)>, Error> {
+        poll_fn(|context| self.poll_next(context)).await.transpose()
+    }
+
     /// Polls for the next series. An error ends the stream.
     pub(crate) fn poll_next(
         &mut self,
@@ -221,6 +226,11 @@ impl<J: SeriesJoin> ResultSender<J> {
 
     pub(super) const fn join(&self) -> &J {
         &self.join
+    }
+
+    /// How many more rows the limit of the whole query allows.
+    pub(super) const fn remaining(&self) -> usize {
+        self.remaining_results
     }
 
     /// Whether no further series is wanted.

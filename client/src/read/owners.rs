@@ -83,6 +83,10 @@ impl<R: PagedRequest> QuorumReader<R> {
         &self.shard
     }
 
+    pub(super) fn request(&self) -> &R {
+        &self.request
+    }
+
     /// The key that was returned last.
     pub(super) const fn last_key(&self) -> Option<&Bytes> {
         self.last_key.as_ref()

@@ -37,6 +37,8 @@ pub(super) struct ShardReadPlan {
     pub(super) level: Level,
     /// The epoch in which every answering node must be an owner; `None` accepts any epoch.
     pub(super) epoch: Option<Epoch>,
+    /// The start of the time range of the shard's group, in ns.
+    pub(super) group_start: i64,
     /// Whether the time range of the shard's group lies in the past.
     pub(super) has_ended: bool,
     /// A lower bound for the query's series keys in this shard. It is empty if nothing is known.
@@ -90,7 +92,7 @@ pub(super) fn plan(
     let map = core.topology.map();
     let now = core.env.clock.wall_ns().cast_signed();
     let shards = groups(policy(&map, query)?, query)
-        .flat_map(|group| group.shards.iter().map(|shard| (shard, group.end <= now)))
+        .flat_map(|group| group.shards.iter().map(|shard| (shard, &**group)))
         .filter(|(shard, _)| query.node.is_none_or(|node| shard.owners.contains(&node)));
 
     let level = if query.node.is_some() { Level::One } else { query.level };
@@ -98,7 +100,7 @@ pub(super) fn plan(
 
     let order = ReadOrder::new(core, &map);
     let mut planned = Vec::with_capacity(shards.clone().count());
-    planned.extend(shards.map(|(shard, has_ended)| ShardReadPlan {
+    planned.extend(shards.map(|(shard, group)| ShardReadPlan {
         core: Arc::clone(core),
         budget: budget.clone(),
         read_context: ReadContext::default(),
@@ -110,7 +112,8 @@ pub(super) fn plan(
         level,
         // A read from a single owner needs no common epoch.
         epoch: matches!(level, Level::Quorum | Level::All).then_some(shard.epoch),
-        has_ended,
+        group_start: group.start,
+        has_ended: group.end <= now,
         floor: Bytes::new(),
         after: None,
         has_equal_copies: false,

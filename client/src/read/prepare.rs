@@ -38,6 +38,14 @@ pub(super) struct ReadPreparation {
     pub(super) unconfirmed: Option<Error>,
 }
 
+impl ReadPreparation {
+    /// Prepares one of the smaller reads that the read with this context consists of. That read has
+    /// brought the map up to date.
+    pub(super) fn step_of(whole: &ReadContext) -> Self {
+        Self { read_context: whole.step(), unconfirmed: None }
+    }
+}
+
 /// Starts a read with an up-to-date map. `start` plans the read with the current map, and may be
 /// called twice.
 pub(super) async fn prepared<S>(

@@ -44,7 +44,7 @@ pub(crate) async fn preview_delete(
 ) -> Result<Vec<Affected>, Error> {
     let time = time.shared();
     let read_context = time.begin_quietly();
-    let confirming = time.wait(WAIT_FOR_MAJORITY);
+    let confirming = read_context.wait(|| WAIT_FOR_MAJORITY.to_owned());
     let reads = read_context.bound(pin!(queries(core, deletion))).await?;
     drop(confirming);
     let mut affected = Vec::new();
@@ -88,8 +88,7 @@ async fn count(
 ) -> Result<BTreeMap<Bytes, (u64, u64)>, Error> {
     let mut counts = BTreeMap::<Bytes, (u64, u64)>::new();
     let mut stream =
-        super::aggregate(core, query, Grid::WHOLE, None, &super::KeyRestriction::default(), time)
-            .await?;
+        super::aggregate(core, query, Grid::WHOLE, &super::ReadOptions::default(), time).await?;
     // The whole time range is a single window, so the stream yields each series exactly once.
     while let Some(found) = stream.next().await.transpose()? {
         let name = unescape_measurement(measurement_of(&found.key));

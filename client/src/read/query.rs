@@ -49,8 +49,8 @@ pub struct Query {
     /// Read from this node's disk alone, and only the shards it owns. It must be a member of the
     /// cluster.
     pub node: Option<NodeId>,
-    /// The maximum number of rows, in order of series key and time, or of windows if the query is
-    /// aggregated.
+    /// The maximum number of rows, or of windows if the query is aggregated. It keeps the first in
+    /// order of series key and time, or with `newest_first` the newest rows of all series.
     pub limit: Option<usize>,
     /// A condition on tags and fields that a row must meet as well.
     pub condition: Option<Condition>,
@@ -116,7 +116,8 @@ impl Query {
     /// # Errors
     /// A [`QueryError`] that says what is wrong with the query.
     pub fn check(&self) -> Result<(), QueryError> {
-        self.check_rows().map(drop)
+        self.check_scan()?;
+        compile(self.selection(self.output()), 0).map(drop)
     }
 
     /// The part of the query that each shard evaluates, with `output` as the form of the answer.
@@ -154,15 +155,25 @@ impl Query {
         }
     }
 
-    /// Validates a query that returns rows. Returns its evaluator, or `None` if a plain scan can
-    /// answer it.
-    pub(super) fn check_rows(&self) -> Result<Option<Evaluator>, QueryError> {
-        self.check_scan()?;
-        let is_scan = self.condition.is_none()
+    /// Whether the query keeps only the first or only the last rows of each series. Such a query
+    /// costs little however many shards it covers, so a caller should not divide it by time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reads_one_end(&self) -> bool {
+        match &self.pick {
+            Some(pick) => {
+                pick.grid.every() == 0 && matches!(pick.selector, Selector::First | Selector::Last)
+            }
+            None => self.limit_per_series.is_some(),
+        }
+    }
+
+    /// Whether the op `Scan` can answer the query, because the nodes have nothing to compute.
+    pub(super) const fn is_scan(&self) -> bool {
+        self.condition.is_none()
             && !self.newest_first
             && self.limit_per_series.is_none()
-            && self.pick.is_none();
-        (!is_scan).then(|| compile(self.selection(self.output()), 0)).transpose()
+            && self.pick.is_none()
     }
 
     /// Validates a query that returns windows or names.
@@ -175,7 +186,7 @@ impl Query {
     }
 
     /// Checks the names, tags, times and limits.
-    fn check_scan(&self) -> Result<(), QueryError> {
+    pub(super) fn check_scan(&self) -> Result<(), QueryError> {
         if self.database.is_empty() {
             return Err(QueryError::EmptyName("database"));
         }
@@ -338,8 +349,9 @@ impl QueryBuilder {
         self.range((ns(times.start_bound()), ns(times.end_bound())))
     }
 
-    /// Reads at most this many rows, in order of series key and time. For an aggregate, the limit
-    /// counts windows.
+    /// Reads at most this many rows, in order of series key and time. With [`Self::newest_first`],
+    /// they are the newest rows of all selected series, and of rows with the same time those with
+    /// the smaller keys. For an aggregate, the limit counts windows.
     pub const fn limit(mut self, rows: usize) -> Self {
         self.query.limit = Some(rows);
         self

@@ -2,8 +2,9 @@
 //! values and by time window. Each shard returns partial aggregates of its own rows, and the caller
 //! merges them.
 //!
-//! Invariant: every selected value counts in exactly one item of the stream. The order of the items
-//! does not depend on when the answers arrive.
+//! Invariant: every selected value counts in exactly one item of the stream, unless only the first
+//! or last value of each group is wanted. The order of the items does not depend on when the
+//! answers arrive.
 
 use std::{
     future::poll_fn,
@@ -17,13 +18,15 @@ use futures_core::Stream;
 use quorate_protocol::{
     aggregate::Partial,
     rows::Rows,
-    select::{Grouping, Output, Table},
+    select::{Condition, Grouping, Output, Selector, Table},
 };
 
 use super::{
     SeriesWindows,
+    nearest::{History, groups::NearestGroups},
+    options::ReadOptions,
     outlet::{ResultReceiver, SeriesJoin},
-    prepare::prepared,
+    prepare::{ReadPreparation, prepared},
     pushdown::groups,
     query::{Query, compile},
     run::TimeLimit,
@@ -63,32 +66,68 @@ pub(crate) async fn reduce(
     core: &Arc<ClientCore>,
     query: Query,
     grouping: Grouping,
-    bytes: Option<usize>,
+    options: &ReadOptions,
     time: &TimeLimit,
 ) -> Result<ReducedStream, Error> {
-    let by_series =
-        if query.pick.is_some() { query.output() } else { Output::Windows(grouping.grid.clone()) };
+    let query = Query { limit: None, limit_per_series: None, ..query };
     let only_ends = query.pick.is_some();
     let grouping = Grouping { has_times: grouping.has_times || only_ends, only_ends, ..grouping };
-    let query = Query { pick: None, limit: None, limit_per_series: None, ..query };
-    query.check_without_rows()?;
-    let by_series = compile(query.selection(by_series), 0)?;
-    let start = |preparation| {
-        let read_plan = groups::reading(core, &query, &grouping, &by_series, bytes)?;
-        // With too little memory for all shards, the read visits them a few at a time, and may stop
-        // and resume at any series. A table of aggregates covers many series and cannot be split
-        // there. So such a read aggregates each series separately.
-        if read_plan.shards.first().is_some_and(|shard| shard.budget.multi_pass_limits().is_some())
-        {
-            let read_plan = super::pushdown::reading(core, &query, &by_series, bytes)?;
-            let receiver =
-                merged(core, &query, read_plan, PassThroughJoin(groups::piece), preparation);
-            return Ok(ReducedStream { receiver });
+    Query { pick: None, ..query.clone() }.check_without_rows()?;
+    let by_series = compile(query.selection(output_by_series(&query, &grouping)), 0)?;
+
+    // The nearest shards may be enough for the first or last value of each group. A table must then
+    // show its measurement, because each measurement has its own fields.
+    let end = by_series.selection().clone().grouped(grouping.clone()).end();
+    let names_set = query.condition.as_ref().and_then(Condition::measurement_set).is_some();
+    let end = end.filter(|end| {
+        query.pick.as_ref().is_some_and(|pick| {
+            pick.selector == *end && (pick.fields.is_empty() || pick.fields == query.fields)
+        }) && query.reads_one_end()
+            && query.node.is_none()
+            && (query.measurement.is_some() || names_set)
+    });
+
+    let begin = |preparation: ReadPreparation| {
+        if let Some(end) = end.filter(|_| preparation.unconfirmed.is_none()) {
+            let newest_first = end == Selector::Last;
+            let history =
+                History::new(core, &query, newest_first, options, &preparation.read_context)?;
+            if let Some(read) = NearestGroups::new(history, grouping.clone()) {
+                let join = PassThroughJoin(|_, piece| Some(piece));
+                return Ok(merged(core, &query, read, join, preparation));
+            }
         }
-        let join = PassThroughJoin(|_, piece| Some(piece));
-        Ok(ReducedStream { receiver: merged(core, &query, read_plan, join, preparation) })
+        start(core, &query, &grouping, options.bytes, preparation)
     };
-    prepared(core, &query, "windows", time, bytes, start).await
+    let receiver = prepared(core, &query, "windows", time, options.bytes, begin).await?;
+    Ok(ReducedStream { receiver })
+}
+
+/// The form of the answer for a series that the owners cannot reduce by group.
+fn output_by_series(query: &Query, grouping: &Grouping) -> Output {
+    if query.pick.is_some() { query.output() } else { Output::Windows(grouping.grid.clone()) }
+}
+
+/// Starts to reduce all shards of a query together.
+pub(super) fn start(
+    core: &Arc<ClientCore>,
+    query: &Query,
+    grouping: &Grouping,
+    bytes: Option<usize>,
+    preparation: ReadPreparation,
+) -> Result<ResultReceiver<Reduced>, Error> {
+    let by_series = compile(query.selection(output_by_series(query, grouping)), 0)?;
+    let query = Query { pick: None, ..query.clone() };
+    let read_plan = groups::reading(core, &query, grouping, &by_series, bytes)?;
+
+    // With too little memory for all shards, the read visits them a few at a time, and may stop and
+    // resume at any series. A table of aggregates covers many series and cannot be split there. So
+    // such a read aggregates each series separately.
+    if read_plan.shards.first().is_some_and(|shard| shard.budget.multi_pass_limits().is_some()) {
+        let read_plan = super::pushdown::reading(core, &query, &by_series, bytes)?;
+        return Ok(merged(core, &query, read_plan, PassThroughJoin(groups::piece), preparation));
+    }
+    Ok(merged(core, &query, read_plan, PassThroughJoin(|_, piece| Some(piece)), preparation))
 }
 
 impl ReducedStream {
@@ -112,7 +151,7 @@ impl Stream for ReducedStream {
 
 /// An implementation of `SeriesJoin` that does not combine the shards' results for a series. It
 /// only converts each result with the wrapped function, and passes it on.
-struct PassThroughJoin<P>(fn(&Bytes, P) -> Option<Reduced>);
+pub(super) struct PassThroughJoin<P>(fn(&Bytes, P) -> Option<Reduced>);
 
 impl<P: Send + 'static> SeriesJoin for PassThroughJoin<P> {
     type Piece = P;

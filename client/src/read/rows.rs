@@ -8,8 +8,8 @@
 //!   together.
 //! - Memory is bounded, even if the application takes no rows. A read with its own memory limit
 //!   stays within that limit. Any other read takes `query_bytes` for the owners' answers (see
-//!   `owners/budget.rs`), `read_ahead_bytes` for finished results, and the size of a shard's
-//!   largest series for each owner that is read.
+//!   `owners/budget.rs`), and `read_ahead_bytes` for finished results. A read with versions also
+//!   takes the rows of one page for each owner that is read.
 //! - A query with a selector that reads newest first also buffers the selected rows of one series.
 
 use std::{
@@ -22,21 +22,21 @@ use std::{
 use bytes::Bytes;
 use futures_core::Stream;
 use quorate_protocol::{
-    message::Scan,
     rows::Rows,
     select::{Content, Evaluator, Output, Selection, SeriesEvaluator},
 };
 
 use super::{
+    options::ReadOptions,
     outlet::{ResultReceiver, SeriesJoin},
     outline,
-    owners::{QuorumReader, budget::PageBudget},
+    owners::budget::PageBudget,
     plan::plan,
     prepare::ReadPreparation,
     pushdown,
     query::Query,
-    scan,
-    series::{QueryReadPlan, ShardSeriesReader, merged},
+    scan::{ShardScanReader, of_query},
+    series::{QueryReadPlan, merged},
 };
 use crate::{
     core::ClientCore,
@@ -53,7 +53,7 @@ use crate::{
 /// stops the read.
 #[derive(Debug)]
 pub struct RowStream {
-    receiver: ResultReceiver<Rows>,
+    pub(super) receiver: ResultReceiver<Rows>,
 }
 
 impl RowStream {
@@ -82,33 +82,35 @@ impl Stream for RowStream {
     }
 }
 
-/// Starts a query. Without an `evaluator`, the query is a plain scan.
+/// Starts a query that reads all its shards together.
 pub(super) fn start(
     core: &Arc<ClientCore>,
     query: &Query,
-    evaluator: Option<&Evaluator>,
-    bytes: Option<usize>,
+    evaluator: &Evaluator,
+    options: &ReadOptions,
     preparation: ReadPreparation,
 ) -> Result<RowStream, Error> {
-    let Some(evaluator) = evaluator else {
-        return scanned(core, query, scan::ShardScanReader::collapsed, preparation);
-    };
-    let join = JoinRows::new(query)?;
-    let read_plan = pushdown::reading(core, query, evaluator, bytes)?;
-    Ok(RowStream { receiver: merged(core, query, read_plan, join, preparation) })
+    let mut read_plan = pushdown::reading(core, query, evaluator, options.bytes)?;
+    for shard in &mut read_plan.shards {
+        shard.after.clone_from(&options.after);
+    }
+    // An outline describes whole measurements, so it is not worth a round trip for a few series.
+    if !options.series.is_empty() {
+        read_plan.outline = None;
+    }
+    Ok(RowStream { receiver: merged(core, query, read_plan, JoinRows::new(query)?, preparation) })
 }
 
-/// Starts a plain scan. `reader` creates the reader for each shard.
-pub(super) fn scanned<R: ShardSeriesReader<Piece = Content>>(
+/// Starts a scan that returns the version of each value.
+pub(super) fn with_versions(
     core: &Arc<ClientCore>,
     query: &Query,
-    reader: fn(QuorumReader<Scan>) -> R,
     preparation: ReadPreparation,
 ) -> Result<RowStream, Error> {
     let shards = plan(core, query, |owners| PageBudget::new(core.config.query_bytes, owners))?;
     let outline = outline::question(query, &shards);
     let scanned = query.clone();
-    let open = move |shard| reader(scan::of_query(shard, &scanned));
+    let open = move |shard| ShardScanReader::versioned(of_query(shard, &scanned));
     let read_plan = QueryReadPlan { shards, outline, first_pages: None, open };
     Ok(RowStream { receiver: merged(core, query, read_plan, JoinRows::new(query)?, preparation) })
 }

@@ -29,9 +29,9 @@ use crate::{
 
 /// Descriptions of what a read waits for while it brings the map up to date. A timeout error quotes
 /// them.
-pub(crate) const WAIT_FOR_CONNECTION: &str = "a connection to the cluster";
-pub(crate) const WAIT_FOR_MAJORITY: &str =
-    "a majority of the voting nodes to confirm the cluster map";
+pub const WAIT_FOR_CONNECTION: &str = "a connection to the cluster";
+/// See [`WAIT_FOR_CONNECTION`].
+pub const WAIT_FOR_MAJORITY: &str = "a majority of the voting nodes to confirm the cluster map";
 
 /// How long the reads of a client may take.
 #[derive(Clone, Default)]
@@ -48,13 +48,6 @@ impl TimeLimit {
     /// Starts the clock now, and returns a limit that all steps of one query can share.
     pub(super) fn shared(&self) -> Self {
         self.deadline().map_or(Self::None, Self::Shared)
-    }
-
-    /// Records what the query is waiting for, so that a timeout error can report it. Does nothing
-    /// unless the deadline is shared.
-    pub(crate) fn wait(&self, what: &str) -> Option<Wait> {
-        let Self::Shared(deadline) = self else { return None };
-        Some(deadline.wait(what.to_owned()))
     }
 
     fn deadline(&self) -> Option<Deadline> {
@@ -192,7 +185,9 @@ impl Deadline {
         }
     }
 
-    fn wait(&self, what: String) -> Wait {
+    /// Records what the query is waiting for, until the returned guard is dropped.
+    #[must_use]
+    pub fn wait(&self, what: String) -> Wait {
         let mut waits = self.0.waits.locked();
         waits.begun += 1;
         let number = waits.begun;
@@ -245,6 +240,26 @@ impl ReadContext {
         let began = Instant::now();
         let has_ended = AtomicBool::new(false);
         Self(Some(Arc::new(ReadContextState { kind, span, deadline, began, has_ended })))
+    }
+
+    /// The context of one of the smaller reads that this read consists of. Its requests belong to
+    /// this read, but its end is not this read's end.
+    pub(super) fn step(&self) -> Self {
+        let step = self.0.as_deref().map(|whole| ReadContextState {
+            kind: None,
+            span: whole.span.clone(),
+            deadline: whole.deadline.clone(),
+            began: whole.began,
+            has_ended: AtomicBool::new(true),
+        });
+        Self(step.map(Arc::new))
+    }
+
+    /// Records the number of shards in the span, unless this is one step of a larger read.
+    pub(super) fn record_shards(&self, shards: usize) {
+        if let Some(running) = self.0.as_ref().filter(|running| !running.has_ended.load(Relaxed)) {
+            running.span.record("shards", shards);
+        }
     }
 
     fn deadline(&self) -> Option<&Deadline> {

@@ -133,7 +133,7 @@ pub(super) fn merged<J: SeriesJoin>(
 ) -> ResultReceiver<J::Item> {
     let span = read_context.span();
     let shards = read_plan.shards();
-    span.record("shards", shards.len());
+    read_context.record_shards(shards.len());
     for shard in shards.iter_mut() {
         shard.read_context = read_context.clone();
     }

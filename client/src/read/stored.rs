@@ -81,6 +81,7 @@ impl StoredRows {
             order: ReadOrder::new(core, &map),
             level,
             epoch: matches!(level, Level::Quorum | Level::All).then_some(place.shard.epoch),
+            group_start: place.group.start,
             has_ended: false,
             floor: Bytes::new(),
             after: None,
@@ -107,9 +108,8 @@ impl StoredRows {
         Self { idle: self.idle.map(ShardScanReader::in_bundles), ..self }
     }
 
-    /// Returns the next series key with all of its rows, or `None` after the last. Keys ascend. A
-    /// series comes in several pieces only if its rows have very different fields, and rows times
-    /// fields exceed a million. The pieces then follow each other in time.
+    /// Returns the next series key with some of its rows, or `None` after the last. Keys ascend. A
+    /// long series comes in several pieces, which follow each other in time.
     ///
     /// # Errors
     /// [`Error::ReadLevel`] if fewer owners than a quorum can be read.

@@ -76,7 +76,7 @@ pub(crate) struct QueryArgs {
     /// Maximum number of rows to return of each series
     #[arg(long, value_name = "N", value_parser = parse_limit)]
     limit_per_series: Option<usize>,
-    /// Show the newest rows of each series first
+    /// Show the newest rows of each series first; --limit then keeps the newest rows of all series
     #[arg(long, conflicts_with = "every")]
     newest_first: bool,
     /// Show only the rows that hold the newest value of a field of their series

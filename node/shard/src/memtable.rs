@@ -212,7 +212,7 @@ impl FreshBatch {
         Some(found)
     }
 
-    fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.batch.bytes().len() as u64
     }
 

@@ -21,8 +21,8 @@ use quorate_protocol::{
     id::{DatabaseId, MetaIndex, PolicyId, ShardId},
     map::ClusterMap,
     message::{
-        Digest, Failure, Follow, Gather, GrantList, Grants, HintFate, List, ListUnion, Mark,
-        Measure, MetaGet, MetaSync, MetaWatch, Ping, Propose, Recheck, Scan, Select, Write,
+        Digest, Failure, Follow, Gather, GrantList, Grants, HintFate, List, ListUnion, Locate,
+        Mark, Measure, MetaGet, MetaSync, MetaWatch, Ping, Propose, Recheck, Scan, Select, Write,
     },
     shell,
 };
@@ -219,6 +219,10 @@ fn touches(rule: &Rule, request: &Frame) -> Result<Option<RequestScope>, Denied>
         (_, List::OP) => {
             let list: List = request.message()?;
             shards(list.meta_index, vec![list.shard])
+        }
+        (_, Locate::OP) => {
+            let Locate { union } = request.message()?;
+            shards(union.meta_index, union.shards.iter().map(|(shard, _)| *shard).collect())
         }
         (_, ListUnion::OP) => {
             let union: ListUnion = request.message()?;

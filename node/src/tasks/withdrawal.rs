@@ -35,8 +35,8 @@ use quorate_protocol::{
     id::NodeId,
     message::{
         CheckPassword, Compare, Deliver, Digest, DiskVitals, Failure, Gather, Ingest, List,
-        ListDefinitions, ListUnion, Mark, Measure, Notice, Pull, ReadImage, Scan, Select, Span,
-        Tokens, Vitals, Write,
+        ListDefinitions, ListUnion, Locate, Mark, Measure, Notice, Pull, ReadImage, Scan, Select,
+        Span, Tokens, Vitals, Write,
     },
 };
 use tokio::time::{Instant, sleep};
@@ -305,6 +305,7 @@ const fn reads_points(op: u16) -> bool {
             | Select::OP
             | List::OP
             | ListUnion::OP
+            | Locate::OP
             | Gather::OP
             | Measure::OP
             | Digest::OP

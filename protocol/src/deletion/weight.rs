@@ -63,8 +63,8 @@ pub fn weight_of(condition: &Condition) -> usize {
         Condition::TagIn { key, values } => weight_of_names(values.iter().chain([key])),
         Condition::TagsEqual(one, other) => weight_of_names([one, other]),
         Condition::TagMatches { key, pattern } => PATTERN_BYTES + key.len() + pattern.len(),
-        // A valid deletion never has a condition on a field.
-        Condition::Field { .. } | Condition::FieldMatches { .. } => 0,
+        // A valid deletion never has a condition on a field, or a set of measurements.
+        Condition::Field { .. } | Condition::FieldMatches { .. } | Condition::MeasurementIn(_) => 0,
     }
 }
 

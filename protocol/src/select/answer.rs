@@ -161,7 +161,9 @@ impl EncodedAnswer {
     /// # Errors
     /// The content breaks a rule of the format.
     pub fn table(&self) -> Result<Option<Table>, DecodeError> {
-        (!self.content.is_empty()).then(|| Table::decode(&self.content)).transpose()
+        (!self.content.is_empty())
+            .then(|| Table::decode(self.key.clone(), &self.content))
+            .transpose()
     }
 
     /// Whether the entry is a table with digests only, which serves to confirm another owner's

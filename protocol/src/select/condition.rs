@@ -62,6 +62,10 @@ pub enum Condition {
         /// Whether the string must not match.
         negated: bool,
     },
+    /// The series belongs to one of these measurements. Only nodes of
+    /// [`Self::MEASUREMENT_SETS_MINOR`] or later can decode it.
+    #[doc(hidden)]
+    MeasurementIn(Vec<Bytes>),
 }
 
 /// How two values must relate.
@@ -142,6 +146,10 @@ impl std::ops::Not for Condition {
 }
 
 impl Condition {
+    /// The first minor version of the protocol that has [`Self::MeasurementIn`].
+    #[doc(hidden)]
+    pub const MEASUREMENT_SETS_MINOR: u16 = 10;
+
     /// The tag has this value. The empty value selects the series without the tag.
     pub fn tag(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         Self::TagIn { key: copy(key), values: vec![copy(value)] }
@@ -187,7 +195,30 @@ impl Condition {
             Self::All(parts) | Self::Any(parts) => parts.iter().flat_map(Self::fields).collect(),
             Self::Not(inner) => inner.fields(),
             Self::Field { name, .. } | Self::FieldMatches { name, .. } => vec![name.clone()],
-            Self::TagIn { .. } | Self::TagMatches { .. } | Self::TagsEqual(..) => Vec::new(),
+            Self::TagIn { .. }
+            | Self::TagMatches { .. }
+            | Self::TagsEqual(..)
+            | Self::MeasurementIn(_) => Vec::new(),
+        }
+    }
+
+    /// The first conjunct that is a [`Self::MeasurementIn`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn measurement_set(&self) -> Option<&Self> {
+        match self {
+            Self::All(parts) => parts.iter().find_map(Self::measurement_set),
+            Self::MeasurementIn(_) => Some(self),
+            _ => None,
+        }
+    }
+
+    /// Whether any part of the condition is a [`Self::MeasurementIn`].
+    pub(crate) fn has_measurement_set(&self) -> bool {
+        match self {
+            Self::All(parts) | Self::Any(parts) => parts.iter().any(Self::has_measurement_set),
+            Self::Not(inner) => inner.has_measurement_set(),
+            test => matches!(test, Self::MeasurementIn(_)),
         }
     }
 
@@ -207,6 +238,7 @@ impl Condition {
             Self::FieldMatches { name, pattern, negated } => {
                 (Term::FieldMatches(name.clone(), pattern.clone(), *negated), &[][..])
             }
+            Self::MeasurementIn(names) => (Term::MeasurementIn(names.clone()), &[][..]),
         };
         terms.push(term);
         for part in parts {
@@ -234,6 +266,7 @@ impl Condition {
             Term::FieldMatches(name, pattern, negated) => {
                 Self::FieldMatches { name, pattern, negated }
             }
+            Term::MeasurementIn(names) => Self::MeasurementIn(names),
         })
     }
 
@@ -271,6 +304,7 @@ enum Term {
     TagsEqual(Bytes, Bytes),
     Field(Bytes, Comparison, Constant),
     FieldMatches(Bytes, String, bool),
+    MeasurementIn(Vec<Bytes>),
 }
 
 /// A value on the wire. The format of message bodies has no floats, so a float is sent as its bits.

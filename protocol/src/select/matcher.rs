@@ -15,7 +15,7 @@ use crate::{
     pattern,
     point::{
         Value, ValueRef,
-        key::{tags_of, unescaped_tag},
+        key::{escape_measurement, measurement_of, tags_of, unescaped_tag},
     },
     rows::Rows,
 };
@@ -44,6 +44,8 @@ pub enum Matcher {
     Field(Bytes, Comparison, Value),
     /// [`Condition::FieldMatches`]: the name, the pattern, and whether it is negated.
     FieldMatches(Bytes, Regex, bool),
+    /// [`Condition::MeasurementIn`]: the names, escaped as in series keys, in ascending order.
+    MeasurementIn(Vec<Vec<u8>>),
 }
 
 impl Matcher {
@@ -85,7 +87,29 @@ impl Matcher {
             Condition::FieldMatches { name, pattern, negated } => {
                 Self::FieldMatches(name.clone(), regex(name, pattern, patterns)?, *negated)
             }
+            Condition::MeasurementIn(names) => {
+                let mut escaped = vec![Vec::new(); names.len()];
+                for (escaped, name) in escaped.iter_mut().zip(names) {
+                    escape_measurement(escaped, name);
+                }
+                escaped.sort_unstable();
+                escaped.dedup();
+                Self::MeasurementIn(escaped)
+            }
         })
+    }
+
+    /// The smallest set of measurements that the condition names as one of its conjuncts. Every
+    /// selected series belongs to one of them. The names are escaped, and ascend.
+    #[must_use]
+    pub fn measurements(&self) -> Option<&[Vec<u8>]> {
+        match self {
+            Self::All(parts) => {
+                parts.iter().filter_map(Self::measurements).min_by_key(|names| names.len())
+            }
+            Self::MeasurementIn(names) => Some(names),
+            _ => None,
+        }
     }
 
     /// Evaluates the condition on a series' canonical key. Returns `None` if the result depends on
@@ -115,6 +139,10 @@ impl Matcher {
             }
             Self::TagMatches(key, pattern) => Some(pattern.is_match(&tag(series, key))),
             Self::TagsEqual(one, other) => Some(tag(series, one) == tag(series, other)),
+            Self::MeasurementIn(names) => {
+                let name = measurement_of(series);
+                Some(names.binary_search_by(|known| known[..].cmp(name)).is_ok())
+            }
             Self::Field(..) | Self::FieldMatches(..) => None,
         }
     }
@@ -147,7 +175,10 @@ impl Matcher {
                 ValueRef::String(text) => pattern.is_match(text) != *negated,
                 _ => false,
             }),
-            Self::TagIn(..) | Self::TagMatches(..) | Self::TagsEqual(..) => {
+            Self::TagIn(..)
+            | Self::TagMatches(..)
+            | Self::TagsEqual(..)
+            | Self::MeasurementIn(_) => {
                 vec![self.decide(series) == Some(true); rows.len()]
             }
         }

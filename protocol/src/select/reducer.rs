@@ -8,7 +8,8 @@
 //! of rows. With a fixed number of rows per table, one late row would shift all later ends.
 //!
 //! A table that has used up its share of memory still accepts series of the groups that it already
-//! has, because those series mostly need no further cell.
+//! has, because those series mostly need no further cell. If the condition names a set of
+//! measurements, a table also ends with each measurement, because no other has its fields.
 //!
 //! Invariants: a table covers all series after the previous table's last key, up to its own. Its
 //! digests and its end depend only on the values of those series, and not on how the rows were
@@ -34,6 +35,7 @@ use crate::{
     aggregate::Partial,
     batch::codec::{put_bytes, put_varint, zigzag},
     id::FieldId,
+    point::key::measurement_of,
     rows::{Rows, RowsRef},
     schema::FieldType,
 };
@@ -396,8 +398,13 @@ impl Reducer {
         if series.group.is_some() {
             return series.group;
         }
-        let OpenTable { cells, is_full, is_closed, .. } = &self.table;
-        if *is_closed || (*is_full && !cells.has(self.grouper.of(&series.key))) {
+        let OpenTable { cells, last, is_full, is_closed, .. } = &self.table;
+        let leaves_measurement = self.evaluator.matcher().measurements().is_some()
+            && measurement_of(last) != measurement_of(&series.key);
+        if *is_closed
+            || leaves_measurement
+            || (*is_full && !cells.has(self.grouper.of(&series.key)))
+        {
             let mut finished_table = Vec::new();
             self.finish(&mut finished_table);
             self.finished_table = finished_table;

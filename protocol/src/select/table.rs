@@ -31,6 +31,10 @@ pub(super) const ONLY_DIGESTS: u8 = 2;
 pub struct Table {
     /// The number of series that have added a value.
     pub series: u64,
+    /// The key of the table's last series. If the read names a set of measurements, all series of a
+    /// table belong to the measurement of this one.
+    #[doc(hidden)]
+    pub last: Bytes,
     groups: Vec<(Bytes, Range<usize>)>,
     starts: Vec<i64>,
     /// The digest of each cell. The list is empty if no digests were requested.
@@ -227,7 +231,7 @@ impl Table {
     }
 
     /// Reads a table as `SPEC.md` defines it. The keys share the memory of `bytes`.
-    pub(super) fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
+    pub(super) fn decode(last: Bytes, bytes: &Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let flags = reader.u8()?;
         let series = reader.varint()?;
@@ -270,6 +274,6 @@ impl Table {
                 "a table is empty, out of order, or has unknown flags",
             ));
         }
-        Ok(Self { series, groups, starts, digests, fields, head_len })
+        Ok(Self { series, last, groups, starts, digests, fields, head_len })
     }
 }

@@ -140,7 +140,9 @@ fn holds(condition: &Condition, row: &BTreeMap<usize, Value>) -> bool {
         Condition::Any(parts) => parts.iter().any(|part| holds(part, row)),
         Condition::Not(inner) => !holds(inner, row),
         Condition::TagIn { .. } => true,
-        Condition::TagMatches { .. } | Condition::TagsEqual(..) => false,
+        Condition::TagMatches { .. } | Condition::TagsEqual(..) | Condition::MeasurementIn(_) => {
+            false
+        }
         Condition::Field { name, comparison, value } => {
             field(name).is_some_and(|found| comparison.holds(found.as_ref(), value.as_ref()))
         }

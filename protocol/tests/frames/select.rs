@@ -3,8 +3,8 @@
 use quorate_protocol::{
     id::{Epoch, MetaIndex, ShardId},
     message::{
-        Gather, Gathered, List, ListUnion, Measure, Measured, Names, Question, Select, Selected,
-        UnionNames,
+        Gather, Gathered, List, ListUnion, Locate, Located, Measure, Measured, Names, Question,
+        Select, Selected, UnionNames,
     },
     select::{Comparison, Condition, Grid, Listed, Output, Selection},
 };
@@ -42,6 +42,17 @@ pub(super) fn cases() -> [Case; 10] {
     let question =
         Question::Outline { measurement: Some("cpu".into()), from: -1, to: 100, digest: true };
     let shards = vec![(shard, Some(Epoch(2))), (ShardId(8), None)];
+    let locate = Locate {
+        union: ListUnion {
+            meta_index,
+            shards: shards.clone(),
+            measurement: None,
+            condition: Condition::MeasurementIn(vec!["cpu".into(), "mem".into()]),
+            listed: Listed::Series,
+            after: None,
+            limit: 4096,
+        },
+    };
     let list_union = ListUnion {
         meta_index,
         shards: shards.clone(),
@@ -61,6 +72,13 @@ pub(super) fn cases() -> [Case; 10] {
         case("gathered", 38, Gathered {}, b"\x08\0\0\0\x02\x03\0\0\0cpu\x01\0\0\0\0"),
         case("list-union", 40, list_union, b""),
         case("union-names", 40, UnionNames { complete: true }, b"\x0a\0\0\0cpu,host=b"),
+        case("locate", 41, locate, b""),
+        case(
+            "located",
+            41,
+            Located { complete: true },
+            b"\x11\0\0\0\0\0\x0acpu,host=a\x01\x09\x01b",
+        ),
         case("measure", 39, Measure { meta_index, shards: vec![shard, ShardId(8)] }, b""),
         case("measured", 39, Measured {}, MEASURES),
     ]

@@ -18,9 +18,9 @@ use quorate_protocol::{
     map::ClusterMap,
     message::{
         CheckPassword, Digest, Follow, Gather, Grants, HintFate, Hints, List, ListDefinitions,
-        ListDrops, ListMoves, ListUnion, Mark, Marks, Measure, MetaGet, MetaSync, MetaWatch, Ping,
-        Probe, Propose, Question, ReadClock, ReadTimes, ReadVitals, Recheck, ReportLoss, Scan,
-        Select, Shards, Status, Survey, Tokens, Write,
+        ListDrops, ListMoves, ListUnion, Locate, Mark, Marks, Measure, MetaGet, MetaSync,
+        MetaWatch, Ping, Probe, Propose, Question, ReadClock, ReadTimes, ReadVitals, Recheck,
+        ReportLoss, Scan, Select, Shards, Status, Survey, Tokens, Write,
     },
     schema::FieldType,
     select::{Condition, Listed, Selection},
@@ -46,6 +46,7 @@ pub(super) enum Attempt {
     Follow,
     Gather,
     ListUnion,
+    Locate,
     Measure,
     Groups,
     ForwardedGroups,
@@ -71,6 +72,7 @@ const fn attempts_of_op(rule: &Rule) -> &'static [Attempt] {
         Follow::OP => &[Attempt::Follow],
         Gather::OP => &[Attempt::Gather],
         ListUnion::OP => &[Attempt::ListUnion],
+        Locate::OP => &[Attempt::Locate],
         Measure::OP => &[Attempt::Measure],
 
         // Each change has its own attempts.
@@ -128,7 +130,12 @@ impl Attempt {
             Self::Groups | Self::ForwardedGroups | Self::GrownGroups => true,
             Self::Fields | Self::PolicyFields => true,
             Self::Scan | Self::Digest | Self::Recheck | Self::Select => false,
-            Self::List | Self::Follow | Self::Gather | Self::ListUnion | Self::Measure => false,
+            Self::List
+            | Self::Follow
+            | Self::Gather
+            | Self::ListUnion
+            | Self::Locate
+            | Self::Measure => false,
         }
     }
 
@@ -188,14 +195,18 @@ impl Attempt {
                 let gather = Gather { meta_index, shards: with_epochs, question, limit: LIMIT };
                 ask(connection, &gather, none).await
             }
-            Self::ListUnion => {
+            Self::ListUnion | Self::Locate => {
                 let List { measurement, condition, listed, after, limit, .. } =
                     list(shard, meta_index);
 
                 let shards = with_epochs;
                 let union =
                     ListUnion { meta_index, shards, measurement, condition, listed, after, limit };
-                ask(connection, &union, none).await
+                if matches!(self, Self::Locate) {
+                    ask(connection, &Locate { union }, none).await
+                } else {
+                    ask(connection, &union, none).await
+                }
             }
             Self::Measure => ask(connection, &Measure { meta_index, shards }, none).await,
 

@@ -128,7 +128,7 @@ messages! {
     Hints HintList HintsDo HintsDone Marks MarkList HintsVerify HintsVerified Survey Surveyed
     Recover Recovery Contact Contacted Compare Compared Pull Pulled Repair Repaired Fence Fenced
     Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered ListUnion UnionNames
-    Recheck Rechecked
+    Locate Located Recheck Rechecked
     DescribeImage ImageDescribed ReadImage ImageRead BeginUpload UploadBegun WriteImage ImageWritten
     InstallImage ImageInstalled Ingest Ingested MetaExport MetaExported
     MakeWish WishMade ListMoves MoveList ReadLoad LoadRead

@@ -9,7 +9,7 @@ use quorate_client::{
     Client, Error, Level, Query, WriteOptions,
     admin::DeleteQuery,
     error::Code,
-    read::{Grid, Grouping, Row, StoredRows},
+    read::{Grid, Grouping, Listed, ReadOptions, Row, StoredRows},
     subscribe::Event,
     write::LineOptions,
 };
@@ -65,6 +65,15 @@ enum Read {
 
 impl Read {
     async fn open(kind: Kind, client: &Client, engine: &Engine) -> Result<Self, Error> {
+        Self::open_with(kind, client, engine, ReadOptions::default()).await
+    }
+
+    async fn open_with(
+        kind: Kind,
+        client: &Client,
+        engine: &Engine,
+        options: ReadOptions,
+    ) -> Result<Self, Error> {
         let all = Query::all("db");
         let text = |row: Row| format!("{row:?}");
 
@@ -79,7 +88,7 @@ impl Read {
                 return Ok(Self::Stored(Box::new(rows)));
             }
             Kind::Columns => {
-                let rows = client.query(all).await?;
+                let rows = client.query_with(all, options).await?;
                 rows.map_ok(|(key, rows)| format!("{key:?} {:?}", rows.times)).boxed()
             }
             Kind::Rows => client.query_as::<Row>(all).await?.map_ok(text).boxed(),
@@ -88,7 +97,7 @@ impl Read {
                 client.query_as::<Row>(newest).await?.map_ok(text).boxed()
             }
             Kind::Windows => {
-                let windows = client.aggregate(all, 0).await?;
+                let windows = client.aggregate_with(all, Grid::WHOLE, options).await?;
                 windows
                     .map_ok(|series| {
                         let (_, window) = &series.fields[0].windows[0];
@@ -97,10 +106,18 @@ impl Read {
                     .boxed()
             }
             Kind::Reduced => {
-                let shares = client.reduce(all, Grouping::new(Grid::WHOLE, vec!["host".into()]));
+                let shares = client.reduce_with(
+                    all,
+                    Grouping::new(Grid::WHOLE, vec!["host".into()]),
+                    options,
+                );
                 shares.await?.map_ok(|(key, _)| format!("{key:?}")).boxed()
             }
-            Kind::Names => client.series(all).await?.map_ok(|key| format!("{key:?}")).boxed(),
+            Kind::Names => client
+                .list_with(all, Listed::Series, options)
+                .await?
+                .map_ok(|key| format!("{key:?}"))
+                .boxed(),
             Kind::InfluxQl => {
                 let mut query =
                     engine.influxql("db", "SELECT n FROM cpu GROUP BY host; SHOW SERIES");
@@ -127,7 +144,16 @@ impl Read {
 }
 
 async fn read_all(kind: Kind, client: &Client, engine: &Engine) -> Result<Vec<String>, Error> {
-    let mut read = Read::open(kind, client, engine).await?;
+    read_all_with(kind, client, engine, ReadOptions::default()).await
+}
+
+async fn read_all_with(
+    kind: Kind,
+    client: &Client,
+    engine: &Engine,
+    options: ReadOptions,
+) -> Result<Vec<String>, Error> {
+    let mut read = Read::open_with(kind, client, engine, options).await?;
     let mut items = Vec::new();
     while let Some(item) = read.next().await? {
         items.push(item);
@@ -193,19 +219,24 @@ fn a_cancelled_next_loses_no_item_and_a_dropped_read_leaves_nothing_held() {
         simulated(async {
             let (cluster, client, engine) = filled(3, 9_110 + seed).await;
             let impatience = Impatience::new(seed);
-            // The merge of the second client has no task, so it advances only within `next`.
-            for client in [client.clone(), client.with_read_bytes(1)] {
+            // With the second options, the merge has no task, so it advances only within `next`.
+            for options in [ReadOptions::default(), ReadOptions::within(1)] {
                 for kind in KINDS {
                     let what = format!("seed {seed}, {kind:?}");
-                    let expected = read_all(kind, &client, &engine).await.unwrap();
+                    let expected =
+                        read_all_with(kind, &client, &engine, options.clone()).await.unwrap();
                     assert!(!expected.is_empty(), "{what}");
-                    let read = Read::open(kind, &client, &engine).await.unwrap();
+                    let read =
+                        Read::open_with(kind, &client, &engine, options.clone()).await.unwrap();
                     assert_eq!(impatience.drain(read).await, expected, "{what}");
 
                     for polls in [1, 3, 8] {
-                        impatience.attempt(polls, read_all(kind, &client, &engine)).await;
+                        impatience
+                            .attempt(polls, read_all_with(kind, &client, &engine, options.clone()))
+                            .await;
                     }
-                    let mut begun = Read::open(kind, &client, &engine).await.unwrap();
+                    let mut begun =
+                        Read::open_with(kind, &client, &engine, options.clone()).await.unwrap();
                     begun.next().await.unwrap();
                     drop(begun);
 
@@ -333,8 +364,8 @@ fn a_read_that_is_late_says_what_it_was_waiting_for() {
         }
 
         // The time of the application counts too.
-        let slow = client.with_read_bytes(1).with_read_timeout(SECOND);
-        let mut rows = slow.query(Query::all("db")).await.unwrap();
+        let slow = client.with_read_timeout(SECOND);
+        let mut rows = slow.query_with(Query::all("db"), ReadOptions::within(1)).await.unwrap();
         let mut answer = slow.influxql("db", "SELECT n FROM cpu").fetch::<Row>();
         sleep(2 * SECOND).await;
         let native = rows.next().await.unwrap().unwrap_err();

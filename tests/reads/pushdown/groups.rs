@@ -14,11 +14,11 @@ use futures_util::{
 use quorate_client::{
     Batch, Client, Level, Point, Query,
     admin::{ClusterMap, DeleteQuery},
-    read::{Grid, Grouping, Listed, Reduced, Rows, SeriesWindows},
+    read::{Grid, Grouping, Listed, ReadOptions, Reduced, Rows, SeriesWindows},
 };
 use quorate_influxql::{
     Bound, Context, Engine, Error, Limits, parse_commands,
-    source::{Items, Keys, Source},
+    source::{Items, Source},
 };
 use quorate_protocol::{id::NodeId, map::Wish};
 use quorate_tests::harness::{
@@ -48,7 +48,7 @@ struct Sent {
 /// A cluster that is asked for tables of this size, or for none.
 #[derive(Clone)]
 struct Asked {
-    client: Client,
+    client: Arc<dyn Source>,
     table_bytes: Option<u32>,
     sent: Arc<Mutex<Sent>>,
 }
@@ -102,11 +102,15 @@ impl Source for Asked {
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
-        Source::list(&self.client, query, listed)
+        self.client.list(query, listed)
     }
 
-    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
-        self.client.narrowed(keys)
+    fn reads_measurement_sets(&self) -> bool {
+        self.client.reads_measurement_sets()
+    }
+
+    fn listing_after(&self, name: Bytes) -> Option<Arc<dyn Source>> {
+        self.client.listing_after(name)
     }
 
     fn write<'a>(
@@ -122,7 +126,7 @@ impl Source for Asked {
 
 impl Asked {
     fn new(client: &Client, table_bytes: Option<u32>) -> Self {
-        Self { client: client.clone(), table_bytes, sent: Arc::default() }
+        Self { client: Arc::new(client.clone()), table_bytes, sent: Arc::default() }
     }
 
     async fn lines(&self, text: &str, limits: Limits) -> Result<Vec<String>, String> {
@@ -368,8 +372,10 @@ fn a_read_of_tables_follows_a_shard_that_moves() {
         // The pages of this read are small, so most of them are asked for after the move.
         let grouping = Grouping::new(Grid::new(1_000_000_000, 0), vec!["host".into()]);
         let grouping = Grouping { sums: true, ..grouping };
-        let mut read =
-            client.with_read_bytes(1).reduce(Query::all("metrics"), grouping).await.unwrap();
+        let mut read = client
+            .reduce_with(Query::all("metrics"), grouping, ReadOptions::within(1))
+            .await
+            .unwrap();
         let mut items = vec![read.next().await.unwrap().unwrap()];
         client.admin().wish(Wish::Drain { node: from, leave: false }).await.unwrap();
         wait_until("the move", async || client.map().shard(shard.id).unwrap().shard.owners == [to])
@@ -395,7 +401,9 @@ fn a_statement_asks_for_each_of_many_shards_once_and_gets_tables() {
     super::in_world_of(6_316, HOUR, async |world| {
         let points = (0..150 * 8).map(|index| report(index % 8, -60 * (index / 8), index));
         world.write_all(&points.collect::<Vec<_>>()).await;
-        let asked = Asked::new(&world.client.with_read_bytes(0), Some(AMPLE));
+        // Each read raises this memory to the least that its shards need.
+        let (frugal, _) = world.client.within(&Query::all("none"), 0).unwrap();
+        let asked = Asked { client: frugal, ..Asked::new(&world.client, Some(AMPLE)) };
         for hours in [8, 13, 62, 66, 150] {
             let from = EPOCH - (hours - 1) * HOUR;
             let before = world.metric(super::PAGES, "");

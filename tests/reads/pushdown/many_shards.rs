@@ -9,7 +9,7 @@ const DAY: i64 = 24 * HOUR;
 /// The requests that a question takes, whose answer must be the model's.
 async fn requests(world: &World, query: Query, form: Form) -> f64 {
     let before = world.metric(PAGES, "");
-    check(&world.client, &world.model, &[Question { query, form }]).await;
+    world.check_all(&[Question { query, form }]).await;
     world.metric(PAGES, "") - before
 }
 
@@ -48,8 +48,9 @@ fn many_shards_take_one_request_to_each_owner_and_a_limit_reads_only_the_first()
         assert_eq!(requests(world, one_host, Form::Windows(Grid::WHOLE)).await, 3.0);
         let all = query().build().unwrap();
         assert_eq!(requests(world, all, Form::Names(Listed::Series)).await, 3.0);
-        // The outlines, and then the one shard in which some owners have the first series.
-        assert_eq!(requests(world, query().limit(1).build().unwrap(), Form::Rows).await, 6.0);
+        // The outlines, the one shard in which some owners have the first series, and the versions
+        // of that series.
+        assert_eq!(requests(world, query().limit(1).build().unwrap(), Form::Rows).await, 9.0);
     });
 }
 
@@ -68,11 +69,11 @@ fn a_finished_shard_is_read_from_one_owner_only_while_the_copies_are_equal() {
         assert_eq!(requests(world, all(), Form::Rows).await, 3.0 + 1.0);
 
         // The owner that is asked first misses a row. Its digest then differs, before the next
-        // dense pass and after it.
+        // dense pass and after it. So all owners are read, and asked for the versions of that row.
         world.write_without([(world.owners()[0], row("c", 3, 3))]).await;
-        assert_eq!(requests(world, all(), Form::Rows).await, 3.0 + 3.0);
+        assert_eq!(requests(world, all(), Form::Rows).await, 3.0 + 3.0 + 3.0);
         dense(world, 5.0).await;
-        assert_eq!(requests(world, all(), Form::Rows).await, 3.0 + 3.0);
+        assert_eq!(requests(world, all(), Form::Rows).await, 3.0 + 3.0 + 3.0);
     });
 }
 
@@ -88,9 +89,9 @@ fn shards_without_the_measurement_leave_their_memory_to_the_one_that_has_it() {
             .write_all(&(2..40).map(other).chain((0..12_000).map(reading)).collect::<Vec<_>>())
             .await;
         let before = world.metric(PAGES, "");
-        let small = world.client.with_read_bytes(2 << 20);
+        let small = ReadOptions::within(2 << 20);
         let query = Query::builder("db").measurement("cpu").level(Level::One).build().unwrap();
-        let mut stream = small.query(query).await.unwrap();
+        let mut stream = world.client.query_with(query, small).await.unwrap();
         let mut count = 0;
         while let Some(series) = stream.next().await {
             count += series.unwrap().1.len();
@@ -111,10 +112,11 @@ fn shards_that_an_outline_rules_out_leave_their_memory_too() {
         for node in world.cluster.ids() {
             world.cluster.node(node).fold().await;
         }
-        let query = Query::builder("db").measurement("cpu").last_values().build().unwrap();
+        let largest = Pick { selector: Selector::Max, fields: Vec::new(), grid: Grid::WHOLE };
+        let query = Query::builder("db").measurement("cpu").pick(largest).build().unwrap();
         let before = world.metric(PAGES, "");
-        let small = world.client.with_read_bytes(3 << 20);
-        check(&small, &world.model, &[Question { query, form: Form::Rows }]).await;
+        world.options = ReadOptions::within(3 << 20);
+        world.check_all(&[Question { query, form: Form::Rows }]).await;
         let requests = world.metric(PAGES, "") - before;
         assert!(requests < 12.0, "{requests} requests");
     });
@@ -135,7 +137,7 @@ fn more_shards_than_fit_into_a_read_give_the_same_answers_while_replicas_differ_
             assert!(world.client.map().shards().count() > 128);
             let least = *world.client.read_bytes(&Query::all("db")).start();
             assert!(least < 5 << 20, "a read needs {least} bytes");
-            world.client = world.client.with_read_bytes(least);
+            world.options = ReadOptions::within(least);
             world.check(30, &[Level::Quorum, Level::All]).await;
             let lost = world.owners()[0];
             let questions = world.questions(15, &[Level::Quorum]);
@@ -155,7 +157,7 @@ fn series_that_do_not_fit_into_one_sweep_come_whole_and_in_order() {
             world.write_all(&points.collect::<Vec<_>>()).await;
         }
         let query = || Query::builder("db").field("n").level(Level::All);
-        world.client = world.client.with_read_bytes(0);
+        world.options = ReadOptions::within(0);
         assert!(*world.client.read_bytes(&query().build().unwrap()).start() < 5 << 20);
         for query in [query(), query().newest_first().limit_per_series(44), query().limit(50)] {
             requests(world, query.build().unwrap(), Form::Rows).await;

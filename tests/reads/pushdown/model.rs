@@ -31,17 +31,27 @@ impl Model {
         }
     }
 
+    /// Deletes the rows from a time on, of the series whose key ends with this tag.
+    pub(super) fn delete(&mut self, tag: &str, from: i64) {
+        for (_, rows) in self.0.iter_mut().filter(|(key, _)| key.ends_with(tag.as_bytes())) {
+            rows.split_off(&from);
+        }
+    }
+
     pub(super) fn answer(&self, Question { query, form }: &Question) -> Vec<String> {
         let series = self.0.keys().map(|key| (key, self.rows(key, query)));
         let per_series = query.limit_per_series.unwrap_or(usize::MAX);
         // Limits count these items, and a window has a line for each field.
         let items: Vec<Vec<String>> = match form {
-            Form::Rows => series
-                .flat_map(|(key, rows)| {
-                    let rows = ordered(rows, query).into_iter().take(per_series);
-                    rows.map(move |(time, fields)| vec![row_line(key, time, &fields)])
-                })
-                .collect(),
+            Form::Rows => {
+                let of_series = |(key, rows)| {
+                    ordered(rows, query).into_iter().take(per_series).map(move |row| (key, row))
+                };
+                let rows = newest(series.flat_map(of_series).collect(), query);
+                rows.iter()
+                    .map(|(key, (time, fields))| vec![row_line(key, *time, fields)])
+                    .collect()
+            }
             Form::Windows(grid) => series
                 .flat_map(|(key, rows)| aggregated(key, &rows, grid).into_iter().take(per_series))
                 .collect(),
@@ -86,6 +96,7 @@ fn holds(condition: &Condition, tags: &Tags, row: &Fields) -> bool {
         Condition::TagIn { key, values } => values.iter().any(|value| value == tag(key)),
         Condition::TagMatches { key, pattern } => tag(key).starts_with(&pattern[1..]),
         Condition::TagsEqual(one, other) => tag(one) == tag(other),
+        Condition::MeasurementIn(names) => names.iter().any(|name| name == tags.measurement()),
         Condition::FieldMatches { name, pattern, negated } => {
             let text = row.get(name).and_then(Value::as_str);
             text.is_some_and(|text| text.starts_with(&pattern[1..]) != *negated)
@@ -143,6 +154,16 @@ fn ordered(mut rows: Vec<Row>, query: &Query) -> Vec<Row> {
     }
     if query.newest_first {
         rows.reverse();
+    }
+    rows
+}
+
+/// Keeps the newest rows of all series, if the query asks for that. Smaller keys win a tie.
+fn newest<'a>(mut rows: Vec<(&'a Bytes, Row)>, query: &Query) -> Vec<(&'a Bytes, Row)> {
+    if let Some(limit) = query.limit.filter(|_| query.newest_first) {
+        rows.sort_by_key(|(_, (time, _))| std::cmp::Reverse(*time));
+        rows.truncate(limit);
+        rows.sort_by_key(|(key, _)| *key);
     }
     rows
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use quorate_client::{
     Client, Level, Point, Query,
-    read::{Comparison, Condition, Function, Grid, Listed, Pick, Row, Selector},
+    read::{Comparison, Condition, Function, Grid, Listed, Pick, ReadOptions, Row, Selector},
 };
 use quorate_protocol::point::Value;
 use quorate_tests::harness::{dice::Dice, load::EPOCH};
@@ -87,6 +87,9 @@ fn condition(dice: &Dice, levels: u64, with_fields: bool) -> Condition {
     }
     let key = one(dice, &["host", "rack"]);
     let field = one(dice, &FIELDS);
+    if dice.below(12) == 0 {
+        return Condition::MeasurementIn(vec![one(dice, &["cpu", "cpu load"]).into(), "a".into()]);
+    }
     match dice.below(if with_fields { 9 } else { 4 }) {
         0 | 1 => Condition::tag(key, one(dice, &["", "h0", "h1", "h7"])),
         2 => Condition::tag_matches(key, one(dice, &["^h1", "^h", "^"])),
@@ -155,7 +158,11 @@ impl Question {
     }
 
     /// The cluster's answer.
-    pub(super) async fn ask(&self, client: &Client) -> Result<Vec<String>, quorate_client::Error> {
+    pub(super) async fn ask(
+        &self,
+        client: &Client,
+        options: ReadOptions,
+    ) -> Result<Vec<String>, quorate_client::Error> {
         let query = self.query.clone();
         match &self.form {
             Form::Rows => {
@@ -165,14 +172,24 @@ impl Question {
                         fields.map(|(name, value)| (name.into_owned().into(), value.to_value()));
                     row_line(row.series_key(), row.time(), &fields.collect())
                 };
-                client.query_as::<Row>(query).await?.map_ok(line).try_collect().await
+                let mut pieces = client.query_with(query, options).await?;
+                let mut lines = Vec::new();
+                while let Some((key, rows)) = pieces.try_next().await? {
+                    let first = lines.len();
+                    lines.extend(Row::split(key, rows).map(line));
+                    // The rows of a piece always ascend.
+                    if self.query.newest_first {
+                        lines[first..].reverse();
+                    }
+                }
+                Ok(lines)
             }
             Form::Names(listed) => {
-                let names = client.list(query, listed.clone()).await?;
+                let names = client.list_with(query, listed.clone(), options).await?;
                 names.map_ok(|name| String::from_utf8(name.into()).unwrap()).try_collect().await
             }
             Form::Windows(grid) => {
-                let mut stream = client.aggregate_by(query, grid.clone()).await?;
+                let mut stream = client.aggregate_with(query, grid.clone(), options).await?;
                 let mut lines = Vec::new();
                 while let Some(series) = stream.next().await.transpose()? {
                     let mut windows = BTreeMap::new();

@@ -13,7 +13,7 @@ const DAY: i64 = 24 * HOUR;
 const PAGES: &str = "quorate_client_query_pages_total";
 
 /// An engine that has the same points in memory, and reads one measurement at a time.
-async fn reference(points: &[Point]) -> Engine {
+pub(super) async fn reference(points: &[Point]) -> Engine {
     let memory = Memory::new("db", &["default"]);
     let mut batch = Batch::new();
     for point in points {
@@ -23,7 +23,7 @@ async fn reference(points: &[Point]) -> Engine {
     Engine::over(Arc::new(memory), Limits::default())
 }
 
-async fn lines(engine: &Engine, text: &str) -> Vec<String> {
+pub(super) async fn lines(engine: &Engine, text: &str) -> Vec<String> {
     let context = Context { database: Some("db".into()), now: EPOCH, ..Context::default() };
     let statement = parse(text, &Bound::default()).unwrap().remove(0);
     let chunks = engine.run(&statement, &context).try_collect().await;

@@ -205,13 +205,13 @@ fn a_list_of_many_pages_has_every_measurement_and_tag_key() {
         let lines: String = names.iter().map(|name| format!("{name},t=a v=1 1\n")).collect();
         put(&client, "default", &lines).await.unwrap();
         cluster.node(ids[0]).fold().await;
-        let small = client.with_read_bytes(1);
+        let (small, _) = client.within(&Query::all("metrics"), 1).unwrap();
         for (listed, end) in [(Listed::Measurements, ""), (Listed::TagKeys, ",t")] {
             let mut expected: Vec<_> =
                 names.iter().map(|name| Bytes::from(format!("{name}{end}"))).collect();
             expected.sort();
             let found: Vec<Bytes> =
-                Source::list(&small, Query::all("metrics"), listed).try_collect().await.unwrap();
+                small.list(Query::all("metrics"), listed).try_collect().await.unwrap();
             assert!(found == expected, "{} of {}", found.len(), expected.len());
         }
         cluster.finish().await;

@@ -324,6 +324,6 @@ fn evaluate_deletion(condition: &Condition, tags: TagLookupFn<'_>) -> Option<boo
         }
         Condition::TagMatches(key, pattern) => tags(key).map(|value| pattern.is_match(value)),
         Condition::TagsEqual(one, other) => Some(tags(one)? == tags(other)?),
-        Condition::Field(..) | Condition::FieldMatches(..) => None,
+        Condition::Field(..) | Condition::FieldMatches(..) | Condition::MeasurementIn(_) => None,
     }
 }

@@ -15,7 +15,7 @@ use quorate_protocol::{
     select::{Grid, Listed},
 };
 
-use super::{piece::QueryExecution, together::schema_of};
+use super::{piece::QueryExecution, read_ahead::schema_of};
 use crate::{
     ast::Pattern,
     error::Error,
@@ -43,8 +43,8 @@ pub(super) async fn answer(
         }
     }
     execution.read_ahead.begin(names.iter()).await;
-    // Run one lookup at a time if they cover many measurements, because the directory of shared
-    // reads keeps only the keys of a few neighbouring ones.
+    // Run one lookup at a time if they cover many measurements, because shared reads go through
+    // the measurements in order.
     let concurrency = if names.len() > open.len() { 1 } else { MAX_CONCURRENT_LOOKUPS };
     drop(names);
     let mut answers = Vec::new();

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::{
-    empty_windows::is_complete, group::EncodedGroupKey, seed::LookBackCredit,
-    together::ReadAheadSource,
+    empty_windows::is_complete, group::EncodedGroupKey, read_ahead::ReadAheadSource,
+    seed::LookBackCredit,
 };
 use crate::{
     column::RowFrame,

@@ -49,7 +49,7 @@ use crate::{
     limits::{Budget, Held},
     plan::tree::{ColumnSlot, ScanNode},
     series_filter::for_keys,
-    source::{self, Items, Keys, Source, by_series},
+    source::{self, Items, Source, by_series},
 };
 
 /// The maximum number of attempts at a read while other queries hold the memory that it needs.
@@ -247,7 +247,7 @@ impl ScanOperator {
     /// source supports that.
     fn keys(&self, after: &[u8]) -> Items<Bytes> {
         let query = for_keys(&self.scan.query);
-        let later = self.source.narrowed(Keys::After(Bytes::copy_from_slice(after)));
+        let later = self.source.listing_after(Bytes::copy_from_slice(after));
         self.execution.reader(&**later.as_ref().unwrap_or(&self.source)).list(query, Listed::Series)
     }
 
@@ -386,7 +386,7 @@ impl ScanOperator {
         // A table hides its series and rows. So ask for tables only if the engine need not test
         // series keys, or count rows to stop early.
         let whole = TimeSlicedRead::new(&self.scan, query, kept, &self.execution);
-        let grouping = self.scan.grouping.clone().filter(|_| !whole.may_stop() && !tests_keys);
+        let grouping = self.scan.grouping.clone().filter(|_| whole.takes_tables() && !tests_keys);
         let (source, reads) = match sublists {
             Some(sublists) => {
                 (&self.unfiltered_source, stream::iter(whole.divide(sublists)).boxed())

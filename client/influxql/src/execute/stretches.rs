@@ -10,7 +10,8 @@
 //!
 //! Some scans keep only the first or last rows of a single `GROUP BY` group. Such a scan starts at
 //! that end of its time range, and stops when it has those rows. `bound` shortens its stretches if
-//! they have many series.
+//! they have many series. With several groups, the client library finds the first or last rows of
+//! each without reading all shards, so such a scan is not divided.
 //!
 //! Invariants:
 //!
@@ -119,6 +120,7 @@ pub(super) struct TimeSlicedRead {
     query: Query,
     newest_first: bool,
     missing: Option<EarlyStopGoal>,
+    allows_tables: bool,
     /// The rows that the scan has kept since the current stretch began. Only the scan knows which
     /// rows pass its filters.
     kept: Arc<AtomicUsize>,
@@ -147,7 +149,14 @@ impl TimeSlicedRead {
         kept: Arc<AtomicUsize>,
         execution: &Arc<QueryExecution>,
     ) -> Self {
-        let (missing, newest_first) = early_stop_goal(scan, execution.descending).unzip();
+        // One read of tables serves all measurements, whichever shard has their values. But after
+        // tables, each measurement would need a list of its own to find new tag keys.
+        let is_shared = execution.read_ahead.shares(&query);
+        let allows_tables = !is_shared || scan.known_tags.is_none();
+        let shares_tables = is_shared && allows_tables && scan.grouping.is_some();
+        let goal = early_stop_goal(scan, execution.descending).filter(|_| !shares_tables);
+        let (missing, newest_first) = goal.unzip();
+
         let is_limited = query.limit_per_series.is_some() && scan.selector.filter.is_none();
         let probed_field = scan.probed_field.clone().filter(|_| is_limited);
 
@@ -168,6 +177,7 @@ impl TimeSlicedRead {
             query,
             newest_first,
             missing,
+            allows_tables,
             kept,
             probed_field,
             takes_all_rows,
@@ -188,11 +198,10 @@ impl TimeSlicedRead {
         })
     }
 
-    /// Whether the read may stop early, once it has the first or last rows that it wants. Such a
-    /// read must fetch rows, because aggregates by group and window do not show whether it has
-    /// enough.
-    pub(super) const fn may_stop(&self) -> bool {
-        self.missing.is_some()
+    /// Whether the read may take aggregates by group and window. They do not show whether a read
+    /// that may stop early has the first or last rows that it wants.
+    pub(super) const fn takes_tables(&self) -> bool {
+        self.allows_tables && self.missing.is_none()
     }
 
     /// Calls `read` with the query for each stretch of the time range in turn, and concatenates the
@@ -250,8 +259,10 @@ impl TimeSlicedRead {
 
         // Several measurements can share one read only if they ask for the same time range. So a
         // shared read is not divided by time.
-        let is_whole =
-            self.missing.is_none() && self.execution.read_ahead.shares(&self.query).await;
+        let has_memory = self.execution.budget.most_bytes() >= MAX_REPLICAS * REPLICA_BYTES;
+        let is_whole = self.missing.is_none()
+            && (self.execution.read_ahead.shares(&self.query)
+                || (self.query.reads_one_end() && has_memory));
         let map = self.execution.source.map();
         let (replicas, cut) = if is_whole { (0, None) } else { self.cut(&map) };
         let Query { from, to, .. } = self.query;
@@ -283,7 +294,7 @@ impl TimeSlicedRead {
     ) -> Result<Option<i64>, Error> {
         let Some(EarlyStopGoal::Rows(wanted)) = &self.missing else { return Ok(None) };
         let Some(field) = &self.probed_field else { return Ok(None) };
-        if self.execution.read_ahead.shares(&self.query).await {
+        if self.execution.read_ahead.shares(&self.query) {
             return Ok(None);
         }
 
@@ -348,7 +359,7 @@ impl TimeSlicedRead {
     /// Returns how many shard replicas the next read should cover. `nearest` is the number of
     /// replicas to ask in its first shard group.
     fn replicas_to_read(&self, nearest: usize) -> usize {
-        let may_stop = self.may_stop();
+        let may_stop = self.missing.is_some();
         let budget = &self.execution.budget;
         let few = if self.takes_all_rows {
             (budget.row_bytes(&self.query) / ROWS_BYTES).clamp(1, MIN_REPLICAS)

@@ -165,7 +165,8 @@ impl Budget {
     }
 
     /// Returns the maximum memory of the query, in bytes.
-    pub(crate) fn most_bytes(&self) -> usize {
+    #[must_use]
+    pub fn most_bytes(&self) -> usize {
         usize::try_from(self.0.pools.most()).unwrap_or(usize::MAX)
     }
 

@@ -16,7 +16,7 @@ use quorate_client::{
 use super::{Budget, pool::PoolClass};
 use crate::{
     error::Error,
-    source::{self, Items, Keys, Source, forward},
+    source::{self, Items, Source, forward},
 };
 
 /// The buffer size that is enough for a read of rows. The pieces of a series are then large enough,
@@ -98,7 +98,7 @@ impl BudgetedSource {
 }
 
 impl Source for BudgetedSource {
-    forward!(|wrapper| &*wrapper.source => map, confirm, look_back_floor, copies, skip_failed);
+    forward!(|wrapper| &*wrapper.source => map, reads_measurement_sets, confirm, look_back_floor, copies, skip_failed);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         self.read(query, Budget::row_bytes, |source, query| source.rows(query))
@@ -116,8 +116,8 @@ impl Source for BudgetedSource {
         self.read(query, usual_bytes, |source, query| source.list(query, listed))
     }
 
-    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
-        Some(self.budget.reading(self.source.narrowed(keys)?))
+    fn listing_after(&self, name: Bytes) -> Option<Arc<dyn Source>> {
+        Some(self.budget.reading(self.source.listing_after(name)?))
     }
 
     fn write<'a>(

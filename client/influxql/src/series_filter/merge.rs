@@ -13,10 +13,7 @@ use quorate_client::Query;
 use quorate_protocol::select::Listed;
 
 use super::{BudgetedNameSet, FilteredSource, KEY_BYTES, TagValueSublist, for_keys};
-use crate::{
-    error::Error,
-    source::{Items, Keys},
-};
+use crate::{error::Error, source::Items};
 
 /// The maximum memory for the buffered keys of all sublists.
 const LISTED_BYTES: usize = 4 << 20;
@@ -56,8 +53,7 @@ impl SublistCursor {
     async fn advance(mut self) -> Result<Option<(Items<Bytes>, Self)>, Error> {
         let Some(after) = self.after.take() else { return Ok(None) };
         let FilteredSource { source, filter, budget } = &self.filtered;
-        let later =
-            (!after.is_empty()).then(|| source.narrowed(Keys::After(after.clone()))).flatten();
+        let later = (!after.is_empty()).then(|| source.listing_after(after.clone())).flatten();
         // A limit keeps the pages small. Set none if the source cannot resume after a key, because
         // the earlier keys would use it up.
         let limit = later.is_some().then_some(self.buffer_bytes / KEY_BYTES + 1);

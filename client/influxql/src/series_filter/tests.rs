@@ -9,7 +9,7 @@ use quorate_client::{Batch, Level, Point};
 use quorate_protocol::point::Value;
 
 use super::*;
-use crate::{Bound, Chunk, Context, Engine, Limits, Memory, parse, source::Keys};
+use crate::{Bound, Chunk, Context, Engine, Limits, Memory, parse};
 
 const HOSTS: usize = 3_600;
 
@@ -56,8 +56,7 @@ impl Source for Strict {
         counted(later.take(limit).boxed(), &self.keys)
     }
 
-    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
-        let Keys::After(name) = keys else { return None };
+    fn listing_after(&self, name: Bytes) -> Option<Arc<dyn Source>> {
         self.after.as_ref()?;
         Some(Arc::new(Self { after: Some(name), ..self.clone() }))
     }

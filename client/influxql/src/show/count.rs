@@ -9,7 +9,11 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use quorate_protocol::{batch::Values, point::key::SeriesName, select::Listed};
+use quorate_protocol::{
+    batch::Values,
+    point::key::{SeriesName, measurement_of},
+    select::Listed,
+};
 
 use super::{ENTRY_BYTES, heading, name_kind_to_list, scope::ShowScope};
 use crate::{
@@ -79,6 +83,27 @@ async fn tally(
     let repeats = !dimensions.is_empty() && counted != Listed::Series;
     let mut keys = scope.names(if repeats { &Listed::Series } else { &counted });
     let mut tallies = BTreeMap::<CardinalityGroup, CardinalityTally>::new();
+
+    // Series keys only need to be counted, and those of a measurement mostly follow each other.
+    if counted == Listed::Series && dimensions.is_empty() {
+        let mut next = keys.try_next().await?;
+        while let Some(first) = next.take() {
+            let mut count = 1;
+            while let Some(key) = keys.try_next().await? {
+                if named && measurement_of(&key) != measurement_of(&first) {
+                    next = Some(key);
+                    break;
+                }
+                count += 1;
+            }
+            held.reserve(held.bytes() + 2 * ENTRY_BYTES + first.len()).await?;
+            tallies
+                .entry(group(&SeriesName::parse(&first), named, &dimensions))
+                .or_default()
+                .count += count;
+        }
+        return Ok(tallies);
+    }
 
     while let Some(key) = keys.try_next().await? {
         let series = SeriesName::parse(&key);

@@ -9,7 +9,7 @@
 //! - A query that the nodes evaluate, or that lists names, divides its memory limit among all its
 //!   buffers. The nodes cut long series into pieces that fit. If the limit is too small to read all
 //!   owners at once, they are read a few at a time.
-//! - The op `Scan` returns each series whole, so only the memory of its pages is limited. That
+//! - The op `Scan` cuts a series by rows and not by bytes, so only the memory of its pages is limited. That
 //!   limit is `query_bytes`, but always allows one page for each owner, and one more for every
 //!   sixteen owners.
 //! - Pages are fetched in the order in which they were requested.
@@ -163,7 +163,7 @@ impl PageBudget {
         let owners = owners.max(1);
         let covers_read_ahead = bytes.is_some();
         let bytes = bytes.unwrap_or(query_bytes).max(Self::min_memory_bytes(owners));
-        let is_swept = bytes < MIN_FIXED_BYTES + owners * MIN_BYTES_PER_REPLICA;
+        let is_swept = bytes < Self::min_memory_to_merge(owners);
         let (bytes, owners) = if is_swept {
             let half = (bytes - owners * SWEEP_BYTES_PER_REPLICA) / 2;
             (half, ((half - MIN_FIXED_BYTES) / MIN_BYTES_PER_REPLICA).min(MAX_OPEN_REPLICAS))
@@ -182,6 +182,25 @@ impl PageBudget {
         Self::of(PageSizing::Own(Arc::new(size)), owners.div_ceil(2))
     }
 
+    /// The budget of a list that asks each node once for all its shards, and so needs no memory for
+    /// each of the `owners`. If the list must ask shard by shard, it visits a few at a time.
+    pub(crate) fn for_unions(bytes: usize, owners: usize) -> Self {
+        if bytes >= Self::min_memory_bytes(owners) {
+            return Self::within(Some(bytes), bytes, owners, false);
+        }
+        let half = bytes / 2;
+        let size = WholeQueryLimit {
+            bytes: half,
+            has_windows: false,
+            owners: (half.saturating_sub(MIN_FIXED_BYTES) / MIN_BYTES_PER_REPLICA)
+                .clamp(1, MAX_OPEN_REPLICAS),
+            finished_replicas: AtomicUsize::new(0),
+            is_swept: true,
+            covers_read_ahead: true,
+        };
+        Self::of(PageSizing::Own(Arc::new(size)), 1)
+    }
+
     /// Returns a new budget with the same memory, divided among `answers` concurrent answers.
     /// Returns `None` if they do not fit.
     pub(super) fn divided_among(&self, answers: usize) -> Option<Self> {
@@ -196,12 +215,17 @@ impl PageBudget {
     }
 
     /// The minimum memory of a read from this many owners, in bytes.
-    const fn min_memory_bytes(owners: usize) -> usize {
+    pub(crate) const fn min_memory_bytes(owners: usize) -> usize {
         if owners > MAX_OPEN_REPLICAS {
             SWEEP_FIXED_BYTES + owners * SWEEP_BYTES_PER_REPLICA
         } else {
-            MIN_FIXED_BYTES + owners * MIN_BYTES_PER_REPLICA
+            Self::min_memory_to_merge(owners)
         }
+    }
+
+    /// The minimum memory with which a read keeps this many owners open at once, in bytes.
+    pub(crate) const fn min_memory_to_merge(owners: usize) -> usize {
+        MIN_FIXED_BYTES + owners * MIN_BYTES_PER_REPLICA
     }
 
     /// The limits for reading the shards a few at a time, or `None` if there is enough memory to

@@ -60,6 +60,9 @@ pub(in crate::read) trait PagedRequest:
     /// A description of the malformed payload.
     fn take(&self, payload: &mut Bytes, entries: &mut VecDeque<Self::Entry>) -> Result<(), String>;
 
+    /// Notes that a page has ended with this entry, and that the answer continues.
+    fn end_page(_entry: &mut Self::Entry) {}
+
     /// The key of the entry's series.
     fn key(entry: &Self::Entry) -> &Bytes;
 }
@@ -378,6 +381,11 @@ impl<R: PagedRequest> ReplicaPager<R> {
                 return;
             }
         };
+        if let (Some(last), Some(PageCompletion { is_complete: false, .. })) =
+            (entries.back_mut(), end)
+        {
+            R::end_page(last);
+        }
         self.newest = entries.back().map(R::key).cloned().or(self.newest.take());
         if self.entries.is_empty() {
             self.entries = entries;

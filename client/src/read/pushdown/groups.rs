@@ -24,6 +24,7 @@ use std::{
 use bytes::Bytes;
 use quorate_protocol::{
     message::{Question, Select},
+    point::key::measurement_of,
     rows::BlockError,
     select::{
         Condition, Content, EncodedAnswer, Evaluator, Grid, Grouping, Selection, Table,
@@ -382,6 +383,12 @@ impl GroupByReader {
             self.corrections.push_back(DisputedCellsRead { reader, last, groups, grouper });
         }
 
+        // In a set of measurements, each one has its own count.
+        let is_next_measurement =
+            after.is_some_and(|after| measurement_of(after) != measurement_of(last));
+        if is_next_measurement && by_series.evaluator.matcher().measurements().is_some() {
+            self.series = 0;
+        }
         self.series = self.series.saturating_add(table.series);
         table.series = self.series;
         Ok(table)

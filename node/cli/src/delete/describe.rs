@@ -74,6 +74,7 @@ fn text(condition: &Condition) -> String {
         }
         Condition::TagMatches { key, pattern } => format!("{} =~ {pattern:?}", tag(key)),
         Condition::TagsEqual(one, other) => format!("{} = tag {}", quoted(one), quoted(other)),
+        Condition::MeasurementIn(_) => "a set of measurements".to_owned(),
         Condition::Field { name, .. } | Condition::FieldMatches { name, .. } => {
             format!("a test of field {}", quoted(name))
         }

@@ -16,6 +16,7 @@ use quorate_protocol::point::key::{measurement_of, tags_of, unescaped_tag};
 
 pub(crate) mod browse;
 mod chunk;
+pub(crate) mod measurement_search;
 mod postings;
 pub(crate) mod set;
 pub(crate) mod tag_search;

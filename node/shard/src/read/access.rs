@@ -11,7 +11,7 @@ use std::{path::Path, sync::Arc};
 use heed::RoTxn;
 use quorate_protocol::{
     deletion::{Cover, Deletion},
-    id::{DeletionId, ShardId},
+    id::{DeletionId, Sequence, ShardId},
     point::key::unescape_measurement,
 };
 
@@ -121,21 +121,24 @@ impl Access {
         (purged < deletions.set.newest()).then_some(PendingDeletions { deletions, purged })
     }
 
-    /// Whether a list of names needs only the stored series: the shard is intact, and has neither
-    /// fresh batches nor a pending deletion within the scope. Call this before reading the outline,
-    /// because a fold or a purge changes the outline first.
+    /// Whether a list of names needs only the keys of the stored and the fresh series: the shard is
+    /// intact, and has no pending deletion within the scope. Call this before reading the outline,
+    /// because a purge changes the outline first.
     pub(super) fn is_settled(&self, scope: &ScanScope) -> bool {
         let Some(slot) = &self.slot else { return false };
-        let is_folded = {
-            let fresh = slot.fresh();
-            fresh.first().is_none() && !fresh.is_gone()
-        };
-        is_folded
+        let is_gone = slot.fresh().is_gone();
+        !is_gone
             && slot.health.losses() == self.losses
             && !slot.health.is_lacking()
             && !slot.health.is_unread()
             && slot.health.poisoned().is_none()
             && !self.pending().is_some_and(|pending| pending.may_hide_wanted_values(scope))
+    }
+
+    /// The journal record of the newest fresh batch, or `None` if there is no such batch.
+    pub(super) fn last_fresh(&self) -> Option<Sequence> {
+        let fresh = self.slot.as_ref()?.fresh();
+        fresh.first().map(|_| fresh.last())
     }
 
     /// The outline (time range and first keys) of the stored rows, if it is known without any I/O.

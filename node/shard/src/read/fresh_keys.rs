@@ -65,6 +65,32 @@ impl FreshKeys {
         Ok(Self { index, indexed, others, visited, only_measurements, may_fold })
     }
 
+    /// A pass over the batches after a journal record, and the record of the last of them. Returns
+    /// `None` if they have more than `max_bytes`.
+    pub(super) fn since(
+        access: &Access,
+        after: Sequence,
+        max_bytes: u64,
+    ) -> Option<(Self, Sequence)> {
+        let all_times = i64::MIN..i64::MAX;
+        let (mut others, index) =
+            entries(access.slot.as_ref()?, &all_times, Sequence(u64::MAX)).ok()?;
+        others.retain(|entry| entry.sequence > after);
+        let last = others.last().map_or(after, |entry| entry.sequence);
+        let bytes: u64 = others.iter().map(|entry| entry.bytes()).sum();
+
+        let visited = VisitedSeriesLists::default();
+        let keys = Self {
+            index,
+            indexed: None,
+            others,
+            visited,
+            only_measurements: false,
+            may_fold: false,
+        };
+        (bytes <= max_bytes).then_some((keys, last))
+    }
+
     /// Calls `each` with the key of every wanted series, perhaps several times, until the time
     /// slice is over. `each` returns whether it wants keys that sort later. Returns whether the
     /// pass is complete.

@@ -92,7 +92,7 @@ fn tests_only(condition: &Matcher, tag: Option<&Bytes>) -> bool {
         Matcher::Not(inner) => tests_only(inner, tag),
         Matcher::TagIn(key, _) | Matcher::TagMatches(key, _) => Some(key) == tag,
         Matcher::TagsEqual(..) => false,
-        Matcher::Field(..) | Matcher::FieldMatches(..) => true,
+        Matcher::Field(..) | Matcher::FieldMatches(..) | Matcher::MeasurementIn(_) => true,
     }
 }
 

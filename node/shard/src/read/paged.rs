@@ -59,6 +59,26 @@ impl<T> StepOutput<T> {
         self.read_bytes_left = self.read_bytes_left.saturating_sub(bytes);
     }
 
+    /// Lends the step's allowance to `work`, which pushes no results of its own, but may push
+    /// errors.
+    pub(super) fn lend<U, R>(&mut self, work: impl FnOnce(&mut StepOutput<U>) -> R) -> R {
+        let mut lent = StepOutput {
+            items: VecDeque::new(),
+            read_bytes_left: self.read_bytes_left,
+            result_bytes_left: self.result_bytes_left,
+            time_slice: self.time_slice.clone(),
+        };
+        let outcome = work(&mut lent);
+
+        self.read_bytes_left = lent.read_bytes_left;
+        for (bytes, item) in lent.items {
+            if let Err(error) = item {
+                self.push(bytes, Err(error));
+            }
+        }
+        outcome
+    }
+
     /// Whether the step should end.
     pub(super) fn is_full(&self) -> bool {
         self.read_bytes_left == 0 || self.result_bytes_left == 0 || self.time_slice.is_over()

@@ -1,6 +1,6 @@
 //! Decides which stored series a scan reads next, in the order of their keys.
 //!
-//! By default, the walk visits all keys of the measurement. If the read names its series, tests
+//! By default, the walk visits all keys of the wanted measurements. If the read names its series, tests
 //! tags or wants a range of series hashes, the walk first *selects* series ids from an index. Ids
 //! are valid only within one *opening* of the shard's file, because the file may be rewritten while
 //! it is closed.
@@ -13,7 +13,7 @@
 use std::{borrow::Cow, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
-use quorate_protocol::hash::series_hash;
+use quorate_protocol::{hash::series_hash, point::key::measurement_of};
 
 use super::{
     access::ShardSnapshot,
@@ -24,7 +24,10 @@ use super::{
 };
 use crate::{
     format::{
-        index::{set::IdSet, tag_search::TagSearch},
+        index::{
+            measurement_search::{MeasurementSearch, SearchStep},
+            set::IdSet,
+        },
         series::{self, InOrder, SeriesId, SeriesLookup},
     },
     request::scope::ScanScope,
@@ -38,6 +41,9 @@ const ADVANCES_PER_TXN: usize = 32;
 /// A selection is worth caching if it has more series than this, or if the index was slow to find
 /// them.
 const FEW_SERIES: usize = 64;
+/// After this many unwanted keys in a row, the walk seeks the next measurement of its set. A seek
+/// costs more than a step, because it may have to decompress a page.
+const STEPS_BEFORE_SEEK: usize = 16;
 
 /// The position of the walk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +63,7 @@ enum WalkSource {
     /// All keys of the measurement, or of the shard.
     Keys,
     /// The tag index is being read.
-    Selecting(TagSearch),
+    Selecting(MeasurementSearch),
     /// The table of hashes is being read, to select the series in a range of hashes.
     Slicing(HashRangeSearch),
     /// The keys of the selected ids are being read.
@@ -130,7 +136,9 @@ impl SeriesWalk {
 
         let ShardSnapshot { txn, tables, time_slice, .. } = at;
         let at = std::mem::replace(&mut self.at, WalkPosition::End);
-        let first = scope.measurement.as_deref().unwrap_or_default();
+        let set = scope.condition.measurements();
+        let first = scope.measurement.as_ref().or_else(|| set?.first());
+        let first = first.map_or(&[][..], Vec::as_slice);
         let bound = match &at {
             WalkPosition::After(key) if **key >= *first => Bound::Excluded(key.as_slice()),
             WalkPosition::Start | WalkPosition::After(_) => Bound::Included(first),
@@ -155,6 +163,7 @@ impl SeriesWalk {
 
         // Setting `visits` to `SERIES_PER_TXN` ends the page after the current series.
         let mut visits = 0;
+        let mut unwanted = 0;
         while let Some((key, id)) = cursor.next()? {
             // The keys of a list were checked when it was made.
             let is_listed = matches!(source, Some(CandidateSeries::List(_)));
@@ -166,6 +175,7 @@ impl SeriesWalk {
 
             visits += 1;
             if is_listed || (may_want && scope.wants(&key)) {
+                unwanted = 0;
                 match visit(&key, id)? {
                     VisitOutcome::Done => {}
                     VisitOutcome::Full => visits = SERIES_PER_TXN,
@@ -182,11 +192,25 @@ impl SeriesWalk {
                     }
                     VisitOutcome::End => return Ok(()),
                 }
+            } else {
+                unwanted += 1;
             }
 
             if visits >= SERIES_PER_TXN || (may_want && time_slice.is_over()) {
                 self.at = WalkPosition::After(key.into_owned());
                 return Ok(());
+            }
+
+            if unwanted == STEPS_BEFORE_SEEK {
+                unwanted = 0;
+                match set.and_then(|names| measurements_after(names, &key)) {
+                    Some([]) => return Ok(()),
+                    Some([next, ..]) => {
+                        let keys = InOrder::new(txn, tables, Bound::Included(next.as_slice()))?;
+                        cursor = SeriesKeyIter::Keys(keys.into());
+                    }
+                    None => {}
+                }
             }
         }
         Ok(())
@@ -243,7 +267,17 @@ impl SeriesWalk {
         // Continue the search in the index, for a bounded time in this transaction.
         for advances in 1.. {
             let selected = match &mut self.source {
-                WalkSource::Selecting(selection) => selection.advance(txn, &tables.index)?,
+                WalkSource::Selecting(search) => {
+                    match search.advance(txn, tables, &scope.condition)? {
+                        SearchStep::Paused => None,
+                        SearchStep::Found(ids) => Some(ids),
+                        SearchStep::Abandoned => {
+                            self.source = WalkSource::Keys;
+                            self.selection_key = None;
+                            break;
+                        }
+                    }
+                }
                 WalkSource::Slicing(slicing) => slicing.advance(txn, tables)?,
                 _ => break,
             };
@@ -378,8 +412,8 @@ impl WalkSource {
             let lease = memory.lease();
             return Ok((Self::Listing { ids, done: 0, list: Vec::new(), lease }, None));
         }
-        let name = scope.measurement.as_ref();
-        let Some(selection) = name.and_then(|name| TagSearch::new(name, &scope.condition)) else {
+        let name = scope.measurement.as_deref();
+        let Some(selection) = MeasurementSearch::new(txn, tables, name, &scope.condition)? else {
             return Ok((HashRangeSearch::new(scope.slice).map_or(Self::Keys, Self::Slicing), None));
         };
         let selection_key = SelectionKey::new(at, scope);
@@ -402,6 +436,18 @@ fn is_after_measurement(scope: &ScanScope, key: &[u8]) -> bool {
         let rest = key.strip_prefix(measurement.as_slice());
         rest.is_none_or(|rest| rest.first().is_some_and(|byte| *byte > b','))
     })
+}
+
+/// The measurements among the ascending, escaped `names` whose keys all sort after `key`. Returns
+/// `None` if one of the others may have a later key too.
+fn measurements_after<'a>(names: &'a [Vec<u8>], key: &[u8]) -> Option<&'a [Vec<u8>]> {
+    // A name that continues with a byte below the comma sorts among the keys of a shorter name.
+    let measurement = measurement_of(key);
+    let may_interleave = measurement.iter().any(|byte| *byte < b',');
+    if may_interleave || names.binary_search_by(|name| name[..].cmp(measurement)).is_ok() {
+        return None;
+    }
+    Some(&names[names.partition_point(|name| name[..] <= *key)..])
 }
 
 /// Iterates over series in the order of their keys, from the table or from a selected list.

@@ -44,7 +44,8 @@ impl Asked {
                     .unwrap();
             let before = names.len();
             while names.len() == before {
-                names.extend(listing.page(TimeSlice::spent()).into_iter().map(Result::unwrap));
+                let page = listing.page(TimeSlice::spent());
+                names.extend(page.into_iter().map(|located| located.unwrap().name));
                 if listing.is_over() {
                     return names;
                 }

@@ -1,4 +1,4 @@
-//! Answers `ListUnion` with one merged list of names from many shards.
+//! Answers `ListUnion` and `Locate` with one merged list of names from many shards.
 //!
 //! Invariant: each shard passes the same checks as if it were listed alone, for every page and even
 //! if the store has the result cached. If a shard does not pass them at once, the request fails, so
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use quorate_protocol::{
     code::Code,
-    message::{Failure, ListUnion, UnionNames},
+    message::{Failure, ListUnion, Locate, Located, LocatedName, UnionNames},
     select::Matcher,
 };
 use tokio::task::coop::unconstrained;
@@ -23,6 +23,9 @@ use crate::{
     session::ReplySink,
     shard::{Access, ListQuestion, ScanError, TimeSlice, UnionListing},
 };
+
+/// The most names in a block of the answer to [`Locate`].
+const BLOCK_NAMES: usize = 32;
 
 /// A name in the answer to [`ListUnion`].
 pub(super) struct UnionName(Bytes);
@@ -49,7 +52,8 @@ impl PageSource for UnionListing {
     type Entry = UnionName;
 
     fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<UnionName, ScanError>> {
-        self.page(time_slice).into_iter().map(|name| name.map(UnionName)).collect()
+        let names = self.page(time_slice).into_iter();
+        names.map(|found| found.map(|located| UnionName(located.name))).collect()
     }
 
     fn is_over(&self) -> bool {
@@ -57,9 +61,80 @@ impl PageSource for UnionListing {
     }
 }
 
+/// Consecutive names in the answer to [`Locate`].
+pub(super) struct NameBlock {
+    last: Bytes,
+    encoded: Vec<u8>,
+    /// The bytes that the names would take in the answer to [`ListUnion`].
+    plain_bytes: usize,
+}
+
+impl NameBlock {
+    /// Returns `None` if there are no names.
+    fn of(names: &[LocatedName]) -> Option<Self> {
+        let mut encoded = Vec::new();
+        LocatedName::encode_block(names, &mut encoded);
+        let plain_bytes = names.iter().map(|located| size_of::<u32>() + located.name.len()).sum();
+        Some(Self { last: names.last()?.name.clone(), encoded, plain_bytes })
+    }
+}
+
+impl PageEntry for NameBlock {
+    type Answer = Located;
+
+    const FRAMING: Framing = Framing::Joined;
+
+    fn key(&self) -> &Bytes {
+        &self.last
+    }
+
+    fn put(&self, page: &mut PageBuilder) {
+        page.piece(&self.encoded);
+        // The size of a page bounds the reader's memory, so the names count in full.
+        page.spend(self.plain_bytes.saturating_sub(self.encoded.len()));
+        page.end_entry();
+    }
+
+    fn answer(_: u32, complete: bool) -> Located {
+        Located { complete }
+    }
+}
+
+/// A list that is answered in blocks.
+struct Locating(UnionListing);
+
+impl PageSource for Locating {
+    type Entry = NameBlock;
+
+    fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<NameBlock, ScanError>> {
+        match self.0.page(time_slice).into_iter().collect::<Result<Vec<_>, _>>() {
+            Ok(names) => names.chunks(BLOCK_NAMES).filter_map(NameBlock::of).map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        }
+    }
+
+    fn is_over(&self) -> bool {
+        self.0.is_over()
+    }
+}
+
 impl NodeServices {
     /// Streams a page of the union of the shards' names.
     pub(crate) async fn list_union(&self, request: ListUnion, reply: ReplySink) {
+        self.stream_union(request, |listing| listing, reply).await;
+    }
+
+    /// Streams a page of the union of the shards' names, each with the first shard that has it.
+    pub(crate) async fn locate(&self, request: Locate, reply: ReplySink) {
+        self.stream_union(request.union, Locating, reply).await;
+    }
+
+    async fn stream_union<R: PageSource>(
+        &self,
+        request: ListUnion,
+        answer_as: fn(UnionListing) -> R,
+        reply: ReplySink,
+    ) {
         let shards = match self.admit_union(&request).await {
             Ok(shards) => shards,
             Err(failure) => return reply.fail(failure).await,
@@ -77,6 +152,7 @@ impl NodeServices {
         let begin = move |after| {
             let condition = Matcher::new(&encoded.decode()?).map_err(|why| why.to_string())?;
             UnionListing::begin(&shards, &question, condition, after, page_bytes)
+                .map(answer_as)
                 .ok_or_else(|| "a request must name at least one shard".to_owned())
         };
         self.stream(seat, PageBuilder::new(after, limit, 0), begin, reply).await;

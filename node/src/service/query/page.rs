@@ -230,6 +230,11 @@ impl PageBuilder {
         self.bytes_left = self.bytes_left.saturating_sub(4 + piece.len());
     }
 
+    /// Counts further bytes against the size of the page.
+    pub(super) const fn spend(&mut self, bytes: usize) {
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+    }
+
     /// Appends the bytes that `encode` writes to the current frame, prefixed with their length.
     pub(super) fn encoded(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = take(&mut self.scratch);

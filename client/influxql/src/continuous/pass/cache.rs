@@ -28,7 +28,7 @@ use crate::{
     continuous::stride::Step,
     error::Error,
     memory::{evaluate, rows_of, windows_of},
-    source::{self, Items, Keys, Source, forward},
+    source::{self, Items, Source, forward},
 };
 
 /// The cache takes at most this many bytes. It also takes at most a query's memory divided by
@@ -44,7 +44,7 @@ type CachedResponse = Arc<[(Bytes, Rows)]>;
 #[derive(Clone)]
 pub(in crate::continuous) struct ReadThroughCache {
     source: Arc<dyn Source>,
-    /// The debug form of the key ranges to which the source was narrowed. It is part of each cache
+    /// The debug form of the names after which the source's lists begin. It is part of each cache
     /// key.
     keys: Arc<str>,
     /// The time range that is read on a miss. It covers the reads of all runs.
@@ -164,7 +164,7 @@ impl ReadThroughCache {
 }
 
 impl Source for ReadThroughCache {
-    forward!(|cache| &*cache.source => map, write);
+    forward!(|cache| &*cache.source => map, reads_measurement_sets, write);
 
     fn confirm(&self, _: Level) -> source::CompletionFuture<'_> {
         Box::pin(std::future::ready(Ok(())))
@@ -211,8 +211,8 @@ impl Source for ReadThroughCache {
         Some((Arc::new(Self { source, ..self.clone() }), bytes))
     }
 
-    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
-        let all = format!("{}{keys:?}", self.keys).into();
-        Some(Arc::new(Self { source: self.source.narrowed(keys)?, keys: all, ..self.clone() }))
+    fn listing_after(&self, name: Bytes) -> Option<Arc<dyn Source>> {
+        let all = format!("{}{name:?}", self.keys).into();
+        Some(Arc::new(Self { source: self.source.listing_after(name)?, keys: all, ..self.clone() }))
     }
 }

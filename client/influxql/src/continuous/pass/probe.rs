@@ -27,7 +27,7 @@ use quorate_protocol::{
 use crate::{
     continuous::stride::FEW_POINTS,
     error::Error,
-    source::{self, Items, Keys, Source, forward},
+    source::{self, Items, Source, forward},
 };
 
 /// For the limit on points, large rows count as one point for every this many bytes.
@@ -107,7 +107,7 @@ fn on_tags(condition: Condition) -> Option<Condition> {
 }
 
 impl Source for TimestampProbe {
-    forward!(|probe| &*probe.source => map, confirm, list);
+    forward!(|probe| &*probe.source => map, reads_measurement_sets, confirm, list);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         self.record_points(query)
@@ -121,8 +121,8 @@ impl Source for TimestampProbe {
         self.source.within(query, bytes).map(|(source, bytes)| (self.with_source(source), bytes))
     }
 
-    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
-        self.source.narrowed(keys).map(|source| self.with_source(source))
+    fn listing_after(&self, name: Bytes) -> Option<Arc<dyn Source>> {
+        self.source.listing_after(name).map(|source| self.with_source(source))
     }
 
     fn write<'a>(

@@ -303,7 +303,7 @@ impl ContinuousRunSource {
 }
 
 impl Source for ContinuousRunSource {
-    forward!(|running| running.client() => map, confirm, rows, windows, groups, list, within, narrowed);
+    forward!(|running| running.client() => map, confirm, rows, windows, groups, list, within, listing_after, reads_measurement_sets);
 
     fn write<'a>(
         &'a self,

@@ -15,7 +15,7 @@ use quorate_client::{
     read::{Grid, Grouping, Listed, Reduced, Rows, SeriesWindows},
 };
 
-use crate::source::{self, Items, Keys, Source, forward};
+use crate::source::{self, Items, Source, forward};
 
 #[derive(Default)]
 pub(super) struct RequestTally {
@@ -70,7 +70,7 @@ impl TallyingSource {
 }
 
 impl Source for TallyingSource {
-    forward!(|wrapper| &*wrapper.source => map, confirm, write);
+    forward!(|wrapper| &*wrapper.source => map, reads_measurement_sets, confirm, write);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         self.count(self.source.rows(query), |(_, rows)| (rows.len(), rows.approximate_bytes()))
@@ -96,8 +96,8 @@ impl Source for TallyingSource {
         self.source.within(query, bytes).map(|(source, bytes)| (self.wrap_source(source), bytes))
     }
 
-    fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
-        self.source.narrowed(keys).map(|source| self.wrap_source(source))
+    fn listing_after(&self, name: Bytes) -> Option<Arc<dyn Source>> {
+        self.source.listing_after(name).map(|source| self.wrap_source(source))
     }
 }
 

@@ -111,7 +111,7 @@ pub(super) async fn reduce(
     let is_quiet =
         query.to.abs_diff(newest).saturating_mul(QUIET_DIVISOR) >= query.to.abs_diff(query.from);
     if !wanted.is_empty()
-        && execution.read_ahead.shares(query).await
+        && execution.read_ahead.shares(query)
         && execution.look_back_credit.allows(is_quiet)
     {
         execution

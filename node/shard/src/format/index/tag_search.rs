@@ -125,7 +125,13 @@ impl ConditionNode {
             (Matcher::TagIn(tag, _) | Matcher::TagMatches(tag, _), _) => {
                 PostingUnion::new(measurement, tag, condition, verdict).map(Self::Lists)
             }
-            (Matcher::TagsEqual(..) | Matcher::Field(..) | Matcher::FieldMatches(..), _) => None,
+            (
+                Matcher::TagsEqual(..)
+                | Matcher::Field(..)
+                | Matcher::FieldMatches(..)
+                | Matcher::MeasurementIn(_),
+                _,
+            ) => None,
         }
     }
 

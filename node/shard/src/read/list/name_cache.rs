@@ -8,19 +8,23 @@
 //! Invariants: a union identifies the state of a shard by the address of its [`StoredOutline`],
 //! which every write and every new file replaces. So no entry is ever invalid, and an outdated
 //! entry is merely not asked for again. A union has all names of a shard up to that shard's
-//! [`ListingFrontier`]. A union that is shared never changes, and a lease covers it for as long as
+//! [`ListingFrontier`], apart from those of the fresh batches that came after the member's journal
+//! record. The names of a union that is shared never change, and a lease covers it for as long as
 //! the cache or a read has it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Bound,
-    sync::{Arc, Mutex, Weak},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use bytes::Bytes;
 use quorate_memory::{MutexExt, is_tight};
-use quorate_protocol::{message::ListUnion, select::Listed};
+use quorate_protocol::{id::Sequence, message::ListUnion, select::Listed};
 
 use crate::{
     read::memory::{Lease, ReadMemory},
@@ -73,7 +77,7 @@ impl ShardBitmap {
         self.0[slot / 64] |= 1 << (slot % 64);
     }
 
-    const fn contains(self, slot: usize) -> bool {
+    pub(super) const fn contains(self, slot: usize) -> bool {
         self.0[slot / 64] & (1 << (slot % 64)) != 0
     }
 
@@ -117,16 +121,37 @@ impl ListQuestion {
 }
 
 /// One state of a shard in a union.
-#[derive(Clone)]
 pub(super) struct UnionMember {
     /// The weak reference keeps any other outline from getting the same address.
     outline: Weak<StoredOutline>,
     /// The shard's bit in the bitmaps of the union.
     pub(super) slot: usize,
     pub(super) frontier: ListingFrontier,
+    /// The union has the names of the shard's fresh batches up to this journal record.
+    fresh_through: AtomicU64,
+}
+
+impl Clone for UnionMember {
+    fn clone(&self) -> Self {
+        Self {
+            outline: Weak::clone(&self.outline),
+            slot: self.slot,
+            frontier: self.frontier.clone(),
+            fresh_through: self.fresh_through().0.into(),
+        }
+    }
 }
 
 impl UnionMember {
+    pub(super) fn fresh_through(&self) -> Sequence {
+        Sequence(self.fresh_through.load(Relaxed))
+    }
+
+    /// Records that the batches up to a journal record have added no name.
+    pub(super) fn confirm(&self, through: Sequence) {
+        self.fresh_through.fetch_max(through.0, Relaxed);
+    }
+
     fn is_outdated(&self) -> bool {
         self.outline.strong_count() == 0
     }
@@ -137,6 +162,8 @@ pub(super) struct NameBatch {
     /// The name before them, which is empty at the start.
     pub(super) after: Bytes,
     pub(super) names: Vec<Bytes>,
+    /// They include those of the fresh batches up to this journal record.
+    pub(super) fresh_through: Sequence,
     pub(super) frontier: ListingFrontier,
 }
 
@@ -158,6 +185,18 @@ impl CachedUnion {
 
     pub(super) fn member(&self, outline: &Arc<StoredOutline>) -> Option<&UnionMember> {
         self.members.get(&Arc::as_ptr(outline).addr())
+    }
+
+    /// Whether the union has this name for the shard in `slot`.
+    pub(super) fn has(&self, name: &[u8], slot: usize) -> bool {
+        self.names.get(name).is_some_and(|slots| slots.contains(slot))
+    }
+
+    /// The same union without some of its shards. It is empty if there is no memory for a copy.
+    pub(super) fn without(&self, slots: &[usize], memory: &ReadMemory) -> Arc<Self> {
+        let all = self.members.values().map(|member| member.slot);
+        let copy = self.copy(all.filter(|slot| !slots.contains(slot)).collect(), memory);
+        copy.unwrap_or_else(|| Arc::new(Self::new(self.question.clone(), memory.lease())))
     }
 
     /// The names after this one in ascending order, each with the shards that have it.
@@ -209,7 +248,11 @@ impl CachedUnion {
         }
 
         let frontier = round.frontier.clone();
-        let member = UnionMember { outline: Arc::downgrade(outline), slot, frontier };
+        let earlier = union.member(outline).map(UnionMember::fresh_through);
+        let fresh_through =
+            earlier.unwrap_or(round.fresh_through).min(round.fresh_through).0.into();
+        let member =
+            UnionMember { outline: Arc::downgrade(outline), slot, frontier, fresh_through };
         union.members.insert(Arc::as_ptr(outline).addr(), member);
         Some(slot)
     }
@@ -242,6 +285,10 @@ impl CachedUnion {
                 slots.insert(slot);
             }
         }
+    }
+
+    fn lists_series(&self) -> bool {
+        self.question.listed == Listed::Series
     }
 
     fn slots(&self) -> ShardBitmap {
@@ -345,7 +392,8 @@ impl NameCache {
         if kept == union.slots() { union } else { union.copy(kept, memory).unwrap_or(union) }
     }
 
-    /// Remembers a union as the one that was used last.
+    /// Remembers a union as the one that was used last. Lists of series give way to all others,
+    /// because an application may ask for the latest state of each of thousands of devices.
     pub(super) fn insert(&self, union: &Arc<CachedUnion>) {
         if union.members.is_empty() {
             return;
@@ -353,10 +401,14 @@ impl NameCache {
         let mut entries = self.entries.locked();
         entries.retain(|entry| !union.replaces(&entry.union));
         let mut bytes = union.bytes + bytes_of(&entries);
-        while (bytes > self.max_bytes || entries.len() >= MAX_ENTRIES)
-            && let Some(oldest) = entries.pop_front()
-        {
-            bytes -= oldest.union.bytes;
+        while bytes > self.max_bytes || entries.len() >= MAX_ENTRIES {
+            let oldest = match entries.iter().position(|entry| entry.union.lists_series()) {
+                Some(oldest) => oldest,
+                None if union.lists_series() => return,
+                None => 0,
+            };
+            let Some(evicted) = entries.remove(oldest) else { break };
+            bytes -= evicted.union.bytes;
         }
         entries.push_back(NameCacheEntry { union: Arc::clone(union), unused_for: Duration::ZERO });
     }

@@ -104,6 +104,11 @@ fn name_and_next(
     if names.is_beyond(&measurement[..measurement.len().min(ORDERED_BYTES)]) {
         return Some((None, BrowseStep::End));
     }
+    let lacks =
+        |names: &[Vec<u8>]| names.binary_search_by(|name| name[..].cmp(measurement)).is_err();
+    if scope.condition.measurements().is_some_and(lacks) {
+        return Some((None, BrowseStep::Measurement));
+    }
 
     // If the condition tests no other tag than the listed one, it gives the same result for a name
     // as for its series.

@@ -1,8 +1,7 @@
 //! Lists the names (series keys, measurements, tag keys or tag values) of many shards as one sorted
-//! list without duplicates.
+//! list without duplicates. Each name comes with the position of the first shard that has it.
 //!
-//! A shard is *settled* if it is intact, and has neither batches in memory nor deletions to purge
-//! that concern the list. Its *outline* is a small description of its stored rows that every write
+//! A shard is *settled* if it is intact, and has no deletions to purge that concern the list. Its *outline* is a small description of its stored rows that every write
 //! replaces, so it also serves to detect changes.
 //!
 //! This is a k-way merge in rounds. Each shard has a [`ListingFrontier`], the name up to which it
@@ -11,17 +10,23 @@
 //! delivered. The names of a round go into the cache if they can, and otherwise wait here.
 //!
 //! Invariants: the list has exactly the names that the lists of its shards have. The cache answers
-//! for a shard only if the shard has no fresh batch, no pending deletion and no damage. A round is
-//! cached only if its shard was in that state, with the same outline, both before and after it.
+//! for a shard only if the shard is settled, and if the batches that it has accepted since add no
+//! name. A round is cached only if its shard was settled, with the same outline, both before and
+//! after it.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    sync::Arc,
+};
 
 use bytes::Bytes;
-use quorate_protocol::select::Matcher;
+use quorate_protocol::{id::Sequence, message::LocatedName, select::Matcher};
 
 use super::{
     NameLister,
-    name_cache::{CachedUnion, ListQuestion, ListingFrontier, NAME_BYTES, NameBatch, ShardBitmap},
+    name_cache::{
+        CachedUnion, ListQuestion, ListingFrontier, NAME_BYTES, NameBatch, ShardBitmap, UnionMember,
+    },
     names::SmallestNames,
     round_bytes,
 };
@@ -31,6 +36,7 @@ use crate::{
     read::{
         access::Access,
         concurrent::ConcurrentShards,
+        fresh_keys::FreshKeys,
         memory::{CACHE_BYTES, Lease},
         paged::{PagedRead, ResultPage, StepOutput, SteppedRead},
     },
@@ -43,13 +49,16 @@ const MIN_ROUND_BYTES: usize = 8 << 10;
 /// The factor by which the rounds of a shard grow. They begin small, because the reader may want
 /// only the first names.
 const ROUND_GROWTH: usize = 8;
+/// The most bytes of new batches that are compared with a shard's cached names. That work cannot
+/// pause, so a shard with more is listed again.
+const MAX_NEW_BATCH_BYTES: u64 = 4 << 20;
 
 /// A list of many shards in progress.
 pub struct UnionListing(PagedRead<NameMerger>);
 
 impl UnionListing {
     /// Begins to list the names after `after`. `condition` is the condition that `question` has in
-    /// encoded form. Returns `None` if there are no shards.
+    /// encoded form. Returns `None` if there are no shards. There may be up to 256.
     pub fn begin(
         shards: &[Access],
         question: &ListQuestion,
@@ -70,28 +79,42 @@ impl UnionListing {
             SmallestNames::new(after.clone(), round_bytes),
         );
 
-        let start = |access: &Access| ShardNameCursor {
+        let start = |(access, position): (&Access, u8)| ShardNameCursor {
             access: access.clone(),
+            position,
             frontier: ListingFrontier::Through(after.clone()),
             round_bytes: 0,
             is_untouched: true,
         };
-        let mut cursors: Vec<ShardNameCursor> = shards.iter().map(start).collect();
+        let mut cursors: Vec<ShardNameCursor> = shards.iter().zip(0..=u8::MAX).map(start).collect();
 
         // Move the frontier of each settled shard past the names that the cache has for it.
         let settled: Vec<&mut ShardNameCursor> =
             cursors.iter_mut().filter(|cursor| cursor.access.is_settled(&lister.scope)).collect();
         let outlines: Vec<_> = settled.iter().map(|cursor| cursor.access.known_outline()).collect();
-        let remembered = memory.names.get(question, &outlines, memory);
+        let mut remembered = memory.names.get(question, &outlines, memory);
 
-        let mut wanted = ShardBitmap::default();
+        let mut changed = Vec::new();
+        for (cursor, outline) in settled.iter().zip(&outlines) {
+            if let Some(outline) = outline
+                && let Some(member) = remembered.member(outline)
+                && !is_up_to_date(&remembered, member, &cursor.access, outline, &lister)
+            {
+                changed.push(member.slot);
+            }
+        }
+        if !changed.is_empty() {
+            remembered = remembered.without(&changed, memory);
+        }
+
+        let mut listed_shards = ListedShards::default();
         let mut hits = 0;
         for (cursor, outline) in settled.into_iter().zip(outlines) {
             if let Some(member) = outline.and_then(|outline| remembered.member(&outline))
                 && member.frontier > cursor.frontier
             {
                 cursor.frontier = member.frontier.clone();
-                wanted.insert(member.slot);
+                listed_shards.insert(cursor.position, member.slot);
                 hits += 1;
             }
         }
@@ -105,7 +128,7 @@ impl UnionListing {
             cursors,
             visit: None,
             cached_union: remembered,
-            listed_shards: wanted,
+            listed_shards,
             waiting: UndeliveredNames::default(),
             lease: memory.lease(),
             delivered_through: after,
@@ -115,7 +138,7 @@ impl UnionListing {
     }
 
     /// Reads about one page of names, or as many as one time slice finds. This call blocks.
-    pub fn page(&mut self, time_slice: TimeSlice) -> ResultPage<Bytes> {
+    pub fn page(&mut self, time_slice: TimeSlice) -> ResultPage<LocatedName> {
         self.0.page_in(time_slice)
     }
 
@@ -125,9 +148,45 @@ impl UnionListing {
     }
 }
 
+/// Whether a union still has all names of a shard up to the member's frontier. Senders mostly write
+/// to the same series, so their batches seldom add a name.
+fn is_up_to_date(
+    union: &CachedUnion,
+    member: &UnionMember,
+    access: &Access,
+    outline: &Arc<StoredOutline>,
+    lister: &NameLister,
+) -> bool {
+    let mut last = member.fresh_through();
+    let mut has_all = true;
+    if access.last_fresh() > Some(last) {
+        let Some((mut keys, newest)) = FreshKeys::since(access, last, MAX_NEW_BATCH_BYTES) else {
+            return false;
+        };
+        let mut compare = |key: &[u8]| {
+            lister.listed.names(key, |name| {
+                has_all &= union.has(name, member.slot) || !member.frontier.covers(name);
+            });
+            true
+        };
+        while !keys.advance(access, &lister.scope, &mut compare) {}
+        last = newest;
+    }
+
+    // A fold replaces the outline before it removes its batches, so no batch was missed.
+    let is_unchanged =
+        has_all && access.known_outline().is_some_and(|now| Arc::ptr_eq(outline, &now));
+    if is_unchanged {
+        member.confirm(last);
+    }
+    is_unchanged
+}
+
 /// The position of the merge in one shard.
 struct ShardNameCursor {
     access: Access,
+    /// The position of the shard in the request.
+    position: u8,
     frontier: ListingFrontier,
     /// The size of the shard's last round.
     round_bytes: usize,
@@ -141,27 +200,55 @@ struct ShardVisit {
     cursor: usize,
     /// The shard's outline before the round, if its names may be cached.
     outline: Option<Arc<StoredOutline>>,
+    /// The round sees the fresh batches up to this journal record, and perhaps later ones.
+    fresh_through: Sequence,
 }
 
-/// Names that were read and not yet delivered.
+/// The shards of a cached union that belong to a list.
+#[derive(Default)]
+struct ListedShards {
+    slots: ShardBitmap,
+    /// The slot of each shard, by the shard's position in the request.
+    by_position: BTreeMap<u8, usize>,
+}
+
+impl ListedShards {
+    fn insert(&mut self, position: u8, slot: usize) {
+        self.slots.insert(slot);
+        self.by_position.insert(position, slot);
+    }
+
+    /// The position of the first listed shard that is among `slots`.
+    fn first_of(&self, slots: ShardBitmap) -> Option<u8> {
+        let listed = slots.intersection(self.slots)?;
+        let (position, _) = self.by_position.iter().find(|(_, slot)| listed.contains(**slot))?;
+        Some(*position)
+    }
+}
+
+/// Names that were read and not yet delivered, each with the first shard known to have it.
 #[derive(Default)]
 struct UndeliveredNames {
-    names: BTreeSet<Bytes>,
+    names: BTreeMap<Bytes, u8>,
     bytes: usize,
 }
 
 impl UndeliveredNames {
-    fn insert(&mut self, name: Bytes) {
-        let bytes = NAME_BYTES + name.len();
-        if self.names.insert(name) {
-            self.bytes += bytes;
+    fn insert(&mut self, name: Bytes, position: u8) {
+        match self.names.entry(name) {
+            Entry::Occupied(mut known) => *known.get_mut() = position.min(*known.get()),
+            Entry::Vacant(new) => {
+                self.bytes += NAME_BYTES + new.key().len();
+                new.insert(position);
+            }
         }
     }
 
-    fn pop_within(&mut self, frontier: &ListingFrontier) -> Option<Bytes> {
-        let name = self.names.first().filter(|name| frontier.covers(name))?;
+    fn pop_within(&mut self, frontier: &ListingFrontier) -> Option<LocatedName> {
+        let first = self.names.first_entry().filter(|first| frontier.covers(first.key()))?;
+        let (name, shard) = first.remove_entry();
         self.bytes -= NAME_BYTES + name.len();
-        self.names.pop_first()
+        Some(LocatedName { name, shard })
     }
 }
 
@@ -174,8 +261,7 @@ struct NameMerger {
     visit: Option<ShardVisit>,
     /// The cached names, which this list extends with the rounds that it reads.
     cached_union: Arc<CachedUnion>,
-    /// The shards of `cached_union` that belong to this list.
-    listed_shards: ShardBitmap,
+    listed_shards: ListedShards,
     waiting: UndeliveredNames,
     /// The memory of `waiting`.
     lease: Lease,
@@ -186,9 +272,13 @@ struct NameMerger {
 }
 
 impl SteppedRead for NameMerger {
-    type Item = Bytes;
+    type Item = LocatedName;
 
-    fn step(&mut self, _: &mut Access, output: &mut StepOutput<Bytes>) -> Result<bool, ShardError> {
+    fn step(
+        &mut self,
+        _: &mut Access,
+        output: &mut StepOutput<LocatedName>,
+    ) -> Result<bool, ShardError> {
         // No frontier is less than the delivered name, so the search for the least one can stop at
         // the first that equals it.
         let delivered = ListingFrontier::Through(self.delivered_through.clone());
@@ -232,7 +322,8 @@ impl NameMerger {
         cursor.is_untouched = false;
         let is_settled = cursor.access.is_settled(&self.lister.scope);
         // A name takes up to twice as much memory while it waits as in its round.
-        let affordable = if is_settled {
+        let last_fresh = cursor.access.last_fresh();
+        let affordable = if is_settled && last_fresh.is_none() {
             // A shard gets more than its share while few names wait, as is the case if the shards
             // have the same names.
             let free = self.round_bytes.saturating_sub(self.waiting.bytes / 2);
@@ -246,7 +337,7 @@ impl NameMerger {
         cursor.round_bytes = affordable.max(share).min(self.round_bytes);
         self.lister.names = SmallestNames::new(self.delivered_through.clone(), cursor.round_bytes);
         let outline = if is_settled { cursor.access.outline()? } else { None };
-        Ok(ShardVisit { cursor: index, outline })
+        Ok(ShardVisit { cursor: index, outline, fresh_through: last_fresh.unwrap_or_default() })
     }
 
     /// Opens some of the shards that the list will read, and asks for their first pages. The round
@@ -266,7 +357,7 @@ impl NameMerger {
     fn read(
         &mut self,
         visit: &ShardVisit,
-        output: &mut StepOutput<Bytes>,
+        output: &mut StepOutput<LocatedName>,
     ) -> Result<Option<NameBatch>, ShardError> {
         let access = &mut self.cursors[visit.cursor].access;
         access.time_slice = output.time_slice.clone();
@@ -274,8 +365,9 @@ impl NameMerger {
         // If the outline shows that the shard lacks the measurement, the round is empty.
         let measurement = self.lister.scope.measurement.as_deref();
         let first_key = visit.outline.as_ref().and_then(|outline| outline.first_key(measurement));
-        let lacks_measurement = first_key == Some(None);
-        if !lacks_measurement && !self.lister.advance(access, output)? {
+        let lacks_measurement =
+            first_key == Some(None) && visit.fresh_through == Sequence::default();
+        if !lacks_measurement && !output.lend(|output| self.lister.advance(access, output))? {
             return Ok(None);
         }
         access.check_losses()?;
@@ -284,21 +376,22 @@ impl NameMerger {
             Some(last) if !is_last => ListingFrontier::Through(last.clone()),
             _ => ListingFrontier::End,
         };
-        Ok(Some(NameBatch { after: self.delivered_through.clone(), names, frontier }))
+        let after = self.delivered_through.clone();
+        Ok(Some(NameBatch { after, names, fresh_through: visit.fresh_through, frontier }))
     }
 
     /// Advances the shard's frontier. The names of the round go into the cached union if the shard
     /// has not changed and they fit, and otherwise into `waiting`.
     fn end_round(&mut self, visit: ShardVisit, round: NameBatch) {
-        let access = &self.cursors[visit.cursor].access;
+        let ShardNameCursor { ref access, position, .. } = self.cursors[visit.cursor];
         let unchanged = visit.outline.filter(|before| {
             access.is_settled(&self.lister.scope)
                 && access.known_outline().is_some_and(|now| Arc::ptr_eq(before, &now))
         });
         let memory = self.store.reads();
         match unchanged.and_then(|outline| self.cached_union.record(&outline, &round, memory)) {
-            Some(slot) => self.listed_shards.insert(slot),
-            None => round.names.into_iter().for_each(|name| self.waiting.insert(name)),
+            Some(slot) => self.listed_shards.insert(position, slot),
+            None => round.names.into_iter().for_each(|name| self.waiting.insert(name, position)),
         }
         if round.frontier == ListingFrontier::End {
             self.cursors.swap_remove(visit.cursor);
@@ -309,22 +402,26 @@ impl NameMerger {
 
     /// Delivers some more of the names up to a frontier that all shards have reached. Returns
     /// whether the list has ended.
-    fn deliver(&mut self, mut frontier: ListingFrontier, output: &mut StepOutput<Bytes>) -> bool {
+    fn deliver(
+        &mut self,
+        mut frontier: ListingFrontier,
+        output: &mut StepOutput<LocatedName>,
+    ) -> bool {
         let mut bytes = 0;
         for (name, slots) in self.cached_union.names_after(&self.delivered_through) {
             if !frontier.covers(name) {
                 break;
             }
-            if slots.intersection(self.listed_shards).is_some() {
-                self.waiting.insert(Bytes::copy_from_slice(name));
+            if let Some(position) = self.listed_shards.first_of(slots) {
+                self.waiting.insert(Bytes::copy_from_slice(name), position);
             }
             bytes += NAME_BYTES + name.len();
             if bytes >= self.round_bytes {
                 frontier = ListingFrontier::Through(Bytes::copy_from_slice(name));
             }
         }
-        while let Some(name) = self.waiting.pop_within(&frontier) {
-            output.push(size_of::<Bytes>() + name.len(), Ok(name));
+        while let Some(located) = self.waiting.pop_within(&frontier) {
+            output.push(size_of::<Bytes>() + located.name.len(), Ok(located));
         }
         let ListingFrontier::Through(last) = frontier else { return true };
         self.delivered_through = last;
