@@ -48,6 +48,7 @@ mod message;
 mod naming;
 mod order;
 mod overlaps;
+mod prefetch;
 mod resume;
 mod samples;
 mod selector;

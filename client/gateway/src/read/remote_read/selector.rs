@@ -1,10 +1,11 @@
 //! Finds and reads the series that match one selector of a Prometheus remote read, such as
 //! `up{job="a"}`.
 //!
-//! The cluster map says which fields have a matching metric name, and the nodes' index says which
-//! series have matching labels. Each metric that has matching series is then read. The index knows
-//! neither the fields nor the times of a series. So if a reader wants only labels, the gateway
-//! still reads rows, to confirm that each series has a value in the time range.
+//! The cluster map says which fields have a matching metric name. One read then fetches the rows of
+//! those fields from the series with matching labels, in all their measurements. If the rows do not
+//! fit into memory, the nodes' index lists the series, and each metric is read in its turn. The
+//! index knows neither the fields nor the times of a series. So if a reader wants only labels, the
+//! gateway still reads rows, to confirm that each series has a value in the time range.
 //!
 //! Invariant: a stream that ends without an error has every matching sample that was stored at the
 //! consistency level before the read began, with the series in order of their labels.
@@ -37,6 +38,7 @@ use super::{
     naming::{self, FieldMetric, NAME_LABEL, ReaderGeneration, SeriesOrigin},
     order::{LabelOrderSorter, SeriesListing, SortKey},
     overlaps::{self, STORED_AS, SameNamedSeries, TagSpellings},
+    prefetch::{MeasurementRows, PrefetchedRows},
     totals::DeltaEvaluation,
 };
 use crate::{
@@ -48,7 +50,9 @@ use crate::{
 /// The most bytes of the conditions that go to the nodes. Further matchers are applied by a
 /// [`SeriesFilter`].
 const CONDITION_BYTES: usize = 32 << 10;
-/// The most bytes that the list of field names may take in a read for labels only. If the list is
+/// The most bytes that the names of a set of measurements may take in a request.
+const MEASUREMENT_SET_BYTES: usize = 16 << 10;
+/// The most bytes that the list of field names may take in a request. If the list is
 /// longer, all fields are read. Each field counts as the length of its name plus `FIELD_OVERHEAD`.
 const FIELDS_BYTES: usize = 12 << 10;
 const FIELD_OVERHEAD: usize = 8;
@@ -126,14 +130,18 @@ impl SeriesSelector {
         query.policy = Some(policy.name.clone());
         let candidates = self.candidates(schema, &budget, &mut held).await?;
 
-        // A selector such as `{job="a"}` lists the database once, instead of each of its thousands
+        // A selector such as `{job="a"}` reads the database once, instead of each of its thousands
         // of measurements.
-        let is_broad = candidates.len() > 1.max(schema.measurements.len() / 2);
+        let has_all = candidates.len() == schema.measurements.len();
+        let set =
+            measurement_set(&candidates).filter(|_| !has_all && source.reads_measurement_sets());
+        let is_broad = set.is_some() || candidates.len() > 1.max(schema.measurements.len() / 2);
         let scopes: Vec<Option<Bytes>> =
             if is_broad { vec![None] } else { candidates.keys().cloned().map(Some).collect() };
 
         let mut listing =
             SeriesListing::new(budget.clone(), self.only_labels, self.evaluation.clone());
+        let mut prefetched = PrefetchedRows::new(&budget);
         let mut queries = HashMap::new();
         let mut known = HashMap::<FilterInputs, FilteredQuery>::new();
         let mut same_named = SameNamedSeries::new(&budget);
@@ -163,7 +171,8 @@ impl SeriesSelector {
                     known.insert(tags.clone(), narrowed);
                 }
                 let (query, source) = &*known[&tags];
-                let listed = Query { measurement: scope.clone(), ..query.clone() };
+                let condition = query.condition.iter().chain(&set).cloned().reduce(Condition::and);
+                let listed = Query { measurement: scope.clone(), condition, ..query.clone() };
                 let mut found = MatchingSeriesLister {
                     selector: self,
                     candidates: &candidates,
@@ -175,7 +184,7 @@ impl SeriesSelector {
                 };
                 if self.only_labels {
                     found.add_confirmed(&**source, listed).await?;
-                } else {
+                } else if !found.add_fetched(&**source, listed.clone(), &mut prefetched).await? {
                     found.add_indexed(&**source, listed).await?;
                 }
                 queries.insert(scope.clone(), Arc::clone(&known[&tags]));
@@ -185,6 +194,7 @@ impl SeriesSelector {
                 break;
             }
             listing.clear();
+            prefetched = PrefetchedRows::new(&budget);
             to_compare = candidates
                 .iter()
                 .filter(|(measurement, _)| spellings.mixed.contains(*measurement))
@@ -195,7 +205,8 @@ impl SeriesSelector {
                 .collect();
         }
 
-        Ok(SelectorRead { queries, sorter: listing.finish(), rows: None, budget, _held: held })
+        let sorter = listing.finish();
+        Ok(SelectorRead { queries, sorter, prefetched, scan: None, budget, _held: held })
     }
 
     /// Finds the metrics of the policy whose names match the selector. It needs only the cluster
@@ -383,6 +394,32 @@ struct MatchingSeriesLister<'a> {
 }
 
 impl<'a> MatchingSeriesLister<'a> {
+    /// Reads the rows of all candidate metrics into `prefetched`, and adds the metrics of each series
+    /// that has any. Returns false, and adds nothing, if the rows do not fit.
+    async fn add_fetched(
+        &mut self,
+        source: &dyn Source,
+        query: Query,
+        prefetched: &mut PrefetchedRows,
+    ) -> Result<bool, Error> {
+        let mut names = BTreeSet::new();
+        for metric in metrics_in(self.candidates, query.measurement.as_ref()) {
+            names.insert(metric.field.clone());
+            names.extend(metric.semantics.companions());
+        }
+        let fields = field_names(names.iter().collect());
+        let rows = source.rows(Query { fields, ..query });
+        let Some(measurements) = prefetched.fetch(rows).await? else { return Ok(false) };
+
+        for pieces in measurements {
+            for series in pieces.chunk_by(|(one, _), (next, _)| one == next) {
+                let (key, _) = &series[0];
+                self.add(key, |_| true).await?;
+            }
+        }
+        Ok(true)
+    }
+
     /// Adds all candidate metrics for each series that the nodes' index lists. Metrics without
     /// samples drop out later, when they are read.
     async fn add_indexed(&mut self, source: &dyn Source, query: Query) -> Result<(), Error> {
@@ -497,6 +534,14 @@ fn metrics_in<'a>(
     measurements.into_iter().flatten()
 }
 
+/// The condition that selects the measurements of the candidates, if they are several and fit into
+/// a request.
+fn measurement_set(candidates: &CandidateMetrics) -> Option<Condition> {
+    let bytes: usize = candidates.keys().map(|name| name.len() + 2).sum();
+    let is_useful = candidates.len() > 1 && bytes <= MEASUREMENT_SET_BYTES;
+    is_useful.then(|| Condition::MeasurementIn(candidates.keys().cloned().collect()))
+}
+
 /// The list of field names for a query. If the names do not fit into a request, the list is empty,
 /// which reads all fields.
 fn field_names(fields: BTreeSet<&Bytes>) -> Vec<Bytes> {
@@ -511,10 +556,18 @@ pub(super) struct SelectorRead {
     /// `None` if all measurements were listed together.
     queries: HashMap<Option<Bytes>, FilteredQuery>,
     sorter: LabelOrderSorter,
+    prefetched: PrefetchedRows,
     /// The rows of the present scan, once it has begun.
-    rows: Option<Items<(Bytes, Rows)>>,
+    scan: Option<ScanRows>,
     budget: Budget,
     _held: Held,
+}
+
+/// Where the rows of a scan come from.
+enum ScanRows {
+    Cluster(Items<(Bytes, Rows)>),
+    /// The rows of the scan's measurement, and the position of the next piece.
+    Prefetched(MeasurementRows, usize),
 }
 
 impl SelectorRead {
@@ -525,23 +578,39 @@ impl SelectorRead {
             if let Some(series) = self.sorter.pop().await? {
                 return Ok(Some(series));
             }
-            let Some(mut rows) = self.rows.take().or_else(|| self.begin_scan()) else {
+            let Some(mut scan) = self.scan.take().or_else(|| self.begin_scan()) else {
                 return Ok(None);
             };
-            match rows.try_next().await? {
-                Some((key, piece)) => {
-                    self.sorter.push(&key, &piece).await?;
-                    self.rows = Some(rows);
+
+            let arrived;
+            let piece = match &mut scan {
+                ScanRows::Cluster(rows) => {
+                    arrived = rows.try_next().await?;
+                    arrived.as_ref()
+                }
+                ScanRows::Prefetched(pieces, next) => {
+                    *next += 1;
+                    pieces.get(*next - 1)
+                }
+            };
+            match piece {
+                Some((key, rows)) => {
+                    self.sorter.push(key, rows).await?;
+                    self.scan = Some(scan);
                 }
                 None => self.sorter.end_scan(),
             }
         }
     }
 
-    fn begin_scan(&self) -> Option<Items<(Bytes, Rows)>> {
+    fn begin_scan(&self) -> Option<ScanRows> {
         let (measurement, fields) = self.sorter.scan()?;
+        if let Some(pieces) = self.prefetched.of(&measurement) {
+            return Some(ScanRows::Prefetched(pieces, 0));
+        }
+
         let measurement = Some(measurement);
         let (query, source) = &**self.queries.get(&measurement).or(self.queries.get(&None))?;
-        Some(source.rows(Query { measurement, fields, ..query.clone() }))
+        Some(ScanRows::Cluster(source.rows(Query { measurement, fields, ..query.clone() })))
     }
 }
