@@ -43,7 +43,8 @@
 //! Invariants, which `quorum/tests.rs` checks for every order of answers:
 //!
 //! - The caller is answered once. Success means that the level was reached.
-//! - A definite failure means that no node has the part, or ever will.
+//! - A definite failure means that no node has the part, or ever will. A part that every owner
+//!   refuses within a short grace fails definitely.
 //! - Nothing is sent if the level is known to be out of reach. Otherwise every copy ends in a state
 //!   on the right, unless its node has left the shard, the part has failed definitely, or another
 //!   attempt has taken it over.
@@ -114,8 +115,9 @@ enum Caller {
 #[derive(Clone, Debug, Default)]
 struct Reasons {
     last: Option<Failure>,
-    /// The last refusal that may be specific to one owner. It explains a definite failure.
-    objection: Option<Failure>,
+    /// The refusal that explains a definite failure: the last one that may be specific to one
+    /// owner, or else the first that is not about the route.
+    refusal: Option<Failure>,
     /// The newest map index at which a node has reported that the part's shard or group changed.
     moved: Option<MetaIndex>,
     /// Whether an owner has refused the part because the shard has other owners now.
@@ -478,8 +480,8 @@ impl QuorumWrite {
         if has_moved && failure.index > self.plan.meta_index {
             self.reasons.moved = self.reasons.moved.max(Some(failure.index));
         }
-        if is_objection {
-            self.reasons.objection = Some(failure.clone());
+        if is_objection || (!has_moved && self.reasons.refusal.is_none()) {
+            self.reasons.refusal = Some(failure.clone());
         }
         self.reasons.last = Some(failure.clone());
         self.actions.push_back(Action::Refused { replica: index, failure });
@@ -724,7 +726,7 @@ impl QuorumWrite {
                 // After one owner has refused, the others probably will too. That makes the failure
                 // definite, which is worth a short wait.
                 let certainty = self.certainty();
-                let has_refusal = self.reasons.objection.is_some() || self.reasons.moved.is_some();
+                let has_refusal = self.reasons.refusal.is_some() || self.reasons.moved.is_some();
                 let may_improve = certainty == Certainty::Indefinite && has_refusal;
                 if may_improve && self.tracker.may_be_definite() {
                     self.caller = Caller::Waiting(until.min(self.now + cluster.grace()));
@@ -753,8 +755,8 @@ impl QuorumWrite {
             return;
         }
 
-        let objection = self.reasons.objection.take().filter(|_| is_definite);
-        let failure = objection.or_else(|| self.reasons.last.take());
+        let refusal = self.reasons.refusal.take().filter(|_| is_definite);
+        let failure = refusal.or_else(|| self.reasons.last.take());
         let failure = failure.unwrap_or(Failure::new(Code::Unavailable, Cause::Unknown));
         let lacks_hints = self.plan.level == Level::Any && failure.code == Code::Unavailable;
         self.reply(Some(Miss {

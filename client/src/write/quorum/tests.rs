@@ -76,8 +76,8 @@ impl<'a> Run<'a> {
 
         // The rest serves only to answer the caller.
         if matches!(caller, Caller::Waiting(_)) {
-            let Reasons { objection, moved, are_owners_outdated, .. } = reasons;
-            (tracker, may_exist, objection.is_some(), moved, are_owners_outdated).hash(&mut hasher);
+            let Reasons { refusal, moved, are_owners_outdated, .. } = reasons;
+            (tracker, may_exist, refusal.is_some(), moved, are_owners_outdated).hash(&mut hasher);
             for replica in replicas {
                 replica.lacks_holder.hash(&mut hasher);
             }

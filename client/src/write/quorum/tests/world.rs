@@ -594,6 +594,8 @@ impl World<'_> {
         if miss.certainty == Certainty::Indefinite {
             ensure(miss.moved.is_none(), "rows that may be stored are routed again")?;
             ensure(self.has_sent || self.scene.is_repeated, "doubt about an unsent part")?;
+            let may_be_refused = self.account.has_refusal && !self.account.may_exist;
+            ensure(!may_be_refused || self.tick > 0, "doubt about a refused part, without grace")?;
             return self.tell(Told::Indefinite);
         }
         ensure(!self.account.may_exist, "a definite failure of a part that a node may have")?;
