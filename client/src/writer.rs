@@ -424,7 +424,10 @@ impl SharedWriterState {
         begun: Instant,
         new_points: impl ExactSizeIterator<Item = NewPoint<'p>>,
     ) -> AfterPushWork {
-        let new = || BatchedPoints::new(Batch::new(), self.core.versions.begin_batch(), begun);
+        let new = || {
+            let ticket = self.core.versions.begin_batch(&self.target.database);
+            BatchedPoints::new(Batch::new(), ticket, begun)
+        };
         let count = new_points.len();
         let (points, number) = state.fill(key, count, new);
         points.span.link_to_caller();

@@ -310,6 +310,27 @@ fn only_a_linger_that_the_program_has_set_holds_the_batch_of_an_idle_writer_back
 }
 
 #[test]
+fn only_a_direct_write_to_the_same_database_ends_a_lingering_batch() {
+    simulated(async {
+        let (cluster, client) = with_first_reading(629).await;
+        create_database(&client, "other", 1).await;
+        let options = WriteOptions::default();
+
+        for (database, batches) in [("other", 1), ("db", 3)] {
+            let config = client.writer_config().linger(Duration::from_secs(3_600));
+            let writer = client.writer("db", config);
+            for n in 0..3 {
+                drop(writer.push(&reading(n)).await.unwrap());
+                write(&client, database, &[reading(n)], &options, &Ledger::new()).await.unwrap();
+            }
+            writer.finish().await.unwrap();
+            assert_eq!(writer.stats().batches, batches, "{database}");
+        }
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn the_time_limits_of_a_point_begin_after_its_linger() {
     simulated(async {
         let (cluster, client) = with_first_reading(622).await;

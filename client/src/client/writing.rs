@@ -259,7 +259,7 @@ impl Client {
     #[doc(hidden)]
     #[must_use]
     pub fn new_version(&self) -> quorate_protocol::id::Version {
-        self.core.versions.begin().send()
+        self.core.versions.begin(None).send()
     }
 
     /// Asks a node for the cluster's floor, a high-water mark that keeps versions rising after the

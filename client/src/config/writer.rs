@@ -38,7 +38,8 @@ pub struct WriterConfig {
     /// longer time makes larger batches and fewer syncs, but delays the results. The time limits of
     /// `options` start after it. A batch leaves earlier if it is full, if the writer is flushed or
     /// closed, or if more than half of `budget_bytes` is in use. It also leaves when the order of
-    /// writes requires a new batch, as after a [`Client::write`](crate::Client::write).
+    /// writes requires a new batch, as after a [`Client::write`](crate::Client::write) to the same
+    /// database.
     ///
     /// With the default of 0, an idle shard sends at once, and a shard with batches in flight
     /// collects points for at most 1 ms.

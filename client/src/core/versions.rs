@@ -45,7 +45,10 @@ use quorate_transport::{connection::Connection, env::Clock};
 use tokio::time::Instant;
 
 pub(crate) use self::renewal::VersionRenewal;
-use self::{order::WriteOrder, reading::ClusterTimeReading};
+use self::{
+    order::{DatabaseHash, WriteOrder, WriteOrigin},
+    reading::ClusterTimeReading,
+};
 use crate::{error::FailedRows, shard_versions::ResendVersions};
 
 /// How far a version may be ahead of the clock, in ns, without the write telling its owners so.
@@ -77,6 +80,8 @@ pub(crate) struct VersionAssigner {
 pub(crate) struct WriteOrderTicket {
     versions: Arc<VersionAssigner>,
     number: u64,
+    /// The database of the write, if it is known.
+    database: Option<DatabaseHash>,
     /// Whether a deletion covers some rows of the write, and an attempt could not find out which.
     has_covered_rows: AtomicBool,
 }
@@ -98,10 +103,11 @@ impl WriteOrderTicket {
     }
 
     /// Whether a `Writer` may add another point to the batch with this ticket. It may not once the
-    /// client has begun a write outside a `Writer`, such as `Client::write`. That write's version
-    /// must lie between the versions of the earlier and the later point.
+    /// client has begun a write to the same database outside a `Writer`, such as `Client::write`.
+    /// That write's version must lie between the versions of the earlier and the later point.
     pub(crate) fn takes_more(&self) -> bool {
-        self.versions.order.locked().takes_more(self.number)
+        let order = self.versions.order.locked();
+        self.database.is_some_and(|database| order.takes_more(self.number, database))
     }
 
     /// Gives a writer's unsent batch the version and the position of a write that begins now. This
@@ -281,22 +287,28 @@ impl VersionAssigner {
         self.order.locked().inherit(versions, count)
     }
 
-    /// Registers a write that begins now.
-    pub(crate) fn begin(self: &Arc<Self>) -> WriteOrderTicket {
-        self.ticket(false)
+    /// Registers a write that begins now. Without a `database`, it may go to any.
+    pub(crate) fn begin(self: &Arc<Self>, database: Option<&str>) -> WriteOrderTicket {
+        let database = database.map(DatabaseHash::of);
+        self.ticket(WriteOrigin::Direct(database), database)
     }
 
     /// Registers a writer's batch, which can still receive more points.
-    pub(crate) fn begin_batch(self: &Arc<Self>) -> WriteOrderTicket {
-        self.ticket(true)
+    pub(crate) fn begin_batch(self: &Arc<Self>, database: &str) -> WriteOrderTicket {
+        self.ticket(WriteOrigin::Writer, Some(DatabaseHash::of(database)))
     }
 
-    fn ticket(self: &Arc<Self>, is_batch: bool) -> WriteOrderTicket {
+    fn ticket(
+        self: &Arc<Self>,
+        origin: WriteOrigin,
+        database: Option<DatabaseHash>,
+    ) -> WriteOrderTicket {
         let wall = self.at(self.wall_clock.wall_ns());
-        let number = self.order.locked().begin(wall, is_batch);
+        let number = self.order.locked().begin(wall, origin);
         WriteOrderTicket {
             versions: Arc::clone(self),
             number,
+            database,
             has_covered_rows: AtomicBool::new(false),
         }
     }

@@ -150,7 +150,10 @@ impl<'a> WriteCoordinator<'a> {
             version: pending.version.unwrap_or(Version(0)),
             is_version_fixed: pending.version.is_some(),
             latest_time: core.env.clock.wall_ns(),
-            ticket: pending.version.is_none().then(|| Arc::new(core.versions.begin())),
+            ticket: pending
+                .version
+                .is_none()
+                .then(|| Arc::new(core.versions.begin(Some(database)))),
             ends_ticket: true,
             dropped_fields: DroppedNames::default(),
             convert_integers: options.convert_integers,

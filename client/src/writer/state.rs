@@ -316,7 +316,7 @@ mod tests {
         clock: &Arc<VersionAssigner>,
     ) -> (BatchingKey, u64) {
         let key = state.key(map, "db", None, point, 0);
-        let new = || BatchedPoints::new(Batch::new(), clock.begin_batch(), Instant::now());
+        let new = || BatchedPoints::new(Batch::new(), clock.begin_batch("db"), Instant::now());
         let (points, _) = state.fill(key, 1, new);
         (key, points.ticket.version().0)
     }
@@ -342,7 +342,7 @@ mod tests {
         let clock = versions();
         let known = map(&[(7, 0)], &["a"]);
         let (key, first) = add(&mut state, &known, &point("a", 5), &clock);
-        let between = clock.begin().version().0;
+        let between = clock.begin(Some("db")).version().0;
         let (_, second) = add(&mut state, &known, &point("a", 5), &clock);
         let (_, sent) = state.shard_queues.get_mut(&key).unwrap().send(1, false).unwrap();
         assert_eq!(sent.ticket.version().0, first);

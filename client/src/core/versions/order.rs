@@ -8,7 +8,11 @@
 //! nor an earlier one is raised there. A write is thus raised at most once in each shard, and never
 //! overtakes a later one.
 
-use std::{collections::BTreeMap, ops::RangeInclusive};
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    ops::RangeInclusive,
+};
 
 use quorate_protocol::{
     hlc::HybridClock,
@@ -29,6 +33,25 @@ const FRESH_VERSION_NS: u64 = 10_000;
 /// with that version may still be on its way to them.
 const IN_FLIGHT_NS: u64 = 5_000_000_000;
 
+/// The hash of a database's name. The order of two writes matters only within one database.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DatabaseHash(u64);
+
+impl DatabaseHash {
+    pub(super) fn of(name: &str) -> Self {
+        Self(BuildHasherDefault::<DefaultHasher>::new().hash_one(name))
+    }
+}
+
+/// Where a write comes from.
+#[derive(Clone, Copy)]
+pub(super) enum WriteOrigin {
+    /// A `Writer`, which may add further points to the batch.
+    Writer,
+    /// A *direct* write, such as a call of `Client::write`. Without a database, it may go to any.
+    Direct(Option<DatabaseHash>),
+}
+
 /// A write whose caller has no result yet.
 struct UnfinishedWrite {
     versions: ShardVersions,
@@ -47,9 +70,9 @@ pub(super) struct WriteOrder {
     tickets: u64,
     /// The ticket (write number) that follows the ticket of the latest write that was sent.
     first_unsent: u64,
-    /// The ticket number that follows the last direct write. A direct write is one that does not
-    /// come from a `Writer`, such as a call of `Client::write`.
-    after_direct: u64,
+    /// For each database, the ticket number of its latest direct write. An entry stays while that
+    /// write or an earlier one is unfinished.
+    last_direct: BTreeMap<Option<DatabaseHash>, u64>,
     /// For each shard, the ticket number of the latest write whose version is final there. An entry
     /// stays while that write or an earlier one is unfinished.
     finished: BTreeMap<Option<ShardId>, u64>,
@@ -67,16 +90,16 @@ impl WriteOrder {
             open: BTreeMap::new(),
             tickets: 0,
             first_unsent: 0,
-            after_direct: 0,
+            last_direct: BTreeMap::new(),
             finished: BTreeMap::new(),
         }
     }
 
     /// Opens a write, and returns its ticket.
-    pub(super) fn begin(&mut self, wall: u64, is_batch: bool) -> u64 {
+    pub(super) fn begin(&mut self, wall: u64, origin: WriteOrigin) -> u64 {
         let ticket = self.append(wall);
-        if !is_batch {
-            self.after_direct = self.tickets;
+        if let WriteOrigin::Direct(database) = origin {
+            self.last_direct.insert(database, ticket);
         }
         ticket
     }
@@ -166,6 +189,7 @@ impl WriteOrder {
         let oldest = self.open.first_key_value().map_or(u64::MAX, |(oldest, _)| *oldest);
         if ticket < oldest {
             self.finished.retain(|_, last| *last >= oldest);
+            self.last_direct.retain(|_, last| *last >= oldest);
         }
     }
 
@@ -182,8 +206,10 @@ impl WriteOrder {
         self.versions(ticket).filter(|versions| !versions.pinned_versions.is_empty())
     }
 
-    pub(super) const fn takes_more(&self, ticket: u64) -> bool {
-        ticket >= self.after_direct
+    /// Whether no direct write that may go to `database` has begun since this open write.
+    pub(super) fn takes_more(&self, ticket: u64, database: DatabaseHash) -> bool {
+        let is_overtaken = |key| self.last_direct.get(&key).is_some_and(|last| *last > ticket);
+        !is_overtaken(Some(database)) && !is_overtaken(None)
     }
 
     /// Gives an unsent write the version and the position of a write that begins now. Returns its
@@ -276,11 +302,12 @@ mod tests {
     const SECOND: u64 = 1_000_000_000;
     const WALL: u64 = 1_000;
     const AHEAD: Version = Version(5_000);
+    const DIRECT: WriteOrigin = WriteOrigin::Direct(None);
     const SHARDS: [ShardId; 2] = [ShardId(1), ShardId(2)];
 
     fn with_writes<const N: usize>() -> (WriteOrder, [u64; N]) {
         let mut order = WriteOrder::new(SECOND);
-        let tickets = [(); N].map(|()| order.begin(WALL, false));
+        let tickets = [(); N].map(|()| order.begin(WALL, DIRECT));
         (order, tickets)
     }
 
@@ -289,7 +316,7 @@ mod tests {
         let (mut order, [first, second, gone]) = with_writes();
         order.end(gone);
         order.raise_unsent(AHEAD, WALL);
-        let third = order.begin(WALL, false);
+        let third = order.begin(WALL, DIRECT);
         let versions = [first, second, third].map(|ticket| order.version(ticket, None));
         assert_eq!(versions, [5_001, 5_002, 5_003].map(Version));
         order.raise_unsent(Version(4_000), WALL);
@@ -318,17 +345,35 @@ mod tests {
     #[test]
     fn a_batch_that_takes_a_point_moves_behind_what_was_written_meanwhile() {
         let mut order = WriteOrder::new(SECOND);
-        let batch = order.begin(WALL, true);
+        let batch = order.begin(WALL, WriteOrigin::Writer);
         assert_eq!(order.refresh(batch, WALL + FRESH_VERSION_NS), batch);
         order.observe(AHEAD, WALL);
         let batch = order.refresh(batch, WALL);
         assert!(order.version(batch, None) > AHEAD);
         let batch = order.refresh(batch, SECOND);
         assert_eq!((order.version(batch, None), order.open.len()), (Version(SECOND), 1));
-        order.begin(SECOND, true);
-        assert!(order.takes_more(batch));
-        order.begin(SECOND, false);
-        assert!(!order.takes_more(batch));
+    }
+
+    #[test]
+    fn only_a_direct_write_that_may_go_to_its_database_ends_a_batch() {
+        let [own, other] = ["own", "other"].map(DatabaseHash::of);
+        for (origin, takes_more) in [
+            (WriteOrigin::Writer, true),
+            (WriteOrigin::Direct(Some(other)), true),
+            (WriteOrigin::Direct(Some(own)), false),
+            (WriteOrigin::Direct(None), false),
+        ] {
+            let mut order = WriteOrder::new(SECOND);
+            let earlier = order.begin(WALL, WriteOrigin::Direct(Some(own)));
+            let batch = order.begin(WALL, WriteOrigin::Writer);
+            let later = order.begin(WALL, origin);
+            order.end(later);
+            order.end(earlier);
+            assert_eq!(order.takes_more(batch, own), takes_more);
+
+            order.end(batch);
+            assert!(order.last_direct.is_empty());
+        }
     }
 
     const HOUR: u64 = 3_600 * SECOND;
@@ -337,16 +382,16 @@ mod tests {
     fn a_corrected_clock_returns_to_the_time_and_stays_above_what_was_accepted() {
         let mut order = WriteOrder::new(60 * SECOND);
         let now = 10 * HOUR;
-        let early = order.begin(now, false);
-        let wrong = [0, 1].map(|step| order.begin(now + 2 * HOUR + step * SECOND, false));
+        let early = order.begin(now, DIRECT);
+        let wrong = [0, 1].map(|step| order.begin(now + 2 * HOUR + step * SECOND, DIRECT));
         assert_eq!(order.renew(now + 2 * HOUR, now), None, "the clock is still wrong");
         order.renew(now + SECOND, now + SECOND).unwrap();
-        let late = order.begin(now + SECOND, false);
+        let late = order.begin(now + SECOND, DIRECT);
         let versions =
             [early, wrong[0], wrong[1], late].map(|ticket| order.version(ticket, None).0);
         assert_eq!(versions, [now, now + SECOND - 2, now + SECOND - 1, now + SECOND + 1]);
         // Nodes that tolerate more than this client expects have accepted a version.
-        let accepted = order.begin(now + HOUR, false);
+        let accepted = order.begin(now + HOUR, DIRECT);
         order.observe(order.version(accepted, None), now + HOUR);
         assert!(!order.is_out_of_reach(now));
     }
@@ -368,7 +413,7 @@ mod tests {
                 if let (0, Some((_, heard))) = (step, heard) {
                     order.observe(*heard, now);
                 } else if step > 2 {
-                    let ticket = order.begin(wall, false);
+                    let ticket = order.begin(wall, DIRECT);
                     given.push((ticket, order.version(ticket, None)));
                 } else if let Some(renewal) = order.renew(wall, now) {
                     prop_assert!(!order.is_out_of_reach(wall));
@@ -406,7 +451,7 @@ mod tests {
                         continue;
                     }
                     _ => {
-                        open.push(order.begin(WALL, false));
+                        open.push(order.begin(WALL, DIRECT));
                         continue;
                     }
                 };
