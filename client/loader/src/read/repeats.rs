@@ -262,7 +262,7 @@ const fn is_sampled(hash: u64, halved: u32) -> bool {
 
 /// The hasher for keys that are hashes already.
 #[derive(Default)]
-struct IdentityHasher(u64);
+pub(super) struct IdentityHasher(u64);
 
 impl Hasher for IdentityHasher {
     fn write(&mut self, bytes: &[u8]) {

@@ -4,6 +4,9 @@
 //! Invariant: the decisions are written into the chunks of the batch. A line gets its time of
 //! arrival as text, and a rejected line gets a chunk of its own. So the chunks give the same points
 //! whenever they are parsed again, and the rejects file keeps the time of arrival.
+//!
+//! Deciding line by line costs several times as much as parsing. So a batch is first tried as a
+//! whole, which succeeds if none of its lines is rejected.
 
 use std::{collections::VecDeque, ops::RangeInclusive};
 
@@ -124,8 +127,76 @@ impl LineTimes {
         Ok(())
     }
 
-    /// Decides about each line of a batch, and parses the batch again.
+    /// Decides about the lines of a batch that may state no time, or one in the wrong unit.
     fn revise(&mut self, parsed: &mut ParsedBatch, options: Options, checks_unit: bool) {
+        if checks_unit || !self.accept_whole(parsed, options) {
+            self.revise_lines(parsed, options, checks_unit);
+        }
+    }
+
+    /// Accepts all lines of a batch at once. Returns false, and leaves the batch as it is, if they
+    /// must be decided one by one.
+    fn accept_whole(&mut self, parsed: &mut ParsedBatch, options: Options) -> bool {
+        let policy = parsed.policy.as_deref();
+        if self.reads.is_empty() {
+            let time = truncate(options.default_time, options);
+            let is_default = |other| other == time;
+            return self.values.insert_batch(policy, &parsed.batch, is_default, time, time);
+        }
+        if parsed.times.is_some() || !parsed.errors.is_empty() {
+            return false;
+        }
+
+        // A line may state just the default time. With a second time it is invalid.
+        let mut stamped = ParsedBatch::default();
+        let mut times = None;
+        for chunk in &parsed.chunks {
+            stamped.add(self.with_arrivals(chunk, options, &mut times), options);
+        }
+        let Some((first_time, last_time)) = times else { return false };
+        if stamped.points != parsed.points
+            || !stamped.errors.is_empty()
+            || !self.values.insert_batch(policy, &stamped.batch, |_| true, first_time, last_time)
+        {
+            return false;
+        }
+
+        parsed.chunks = stamped.chunks;
+        parsed.batch = stamped.batch;
+        true
+    }
+
+    /// Appends the time of arrival to each line that may be a point. `times` has the times of the
+    /// first and the last such line so far.
+    fn with_arrivals(
+        &self,
+        chunk: &LineChunk,
+        options: Options,
+        times: &mut Option<(i64, i64)>,
+    ) -> LineChunk {
+        let mut stamped = chunk.slice(0..0, chunk.first_line);
+        let mut suffix = String::new();
+        for (range, line) in chunk.lines() {
+            let text = chunk.text.get(chunk.without_newline(range)).unwrap_or_default();
+            stamped.text.extend_from_slice(text);
+            if matches!(text.first(), None | Some(b'#')) {
+                stamped.text.push(b'\n');
+                continue;
+            }
+
+            let time = truncate(self.arrival_of(line).unwrap_or(options.default_time), options);
+            if suffix.is_empty() || times.is_some_and(|(_, last)| last != time) {
+                suffix = time_suffix(time, options);
+            }
+            stamped.text.extend_from_slice(suffix.as_bytes());
+            let (_, last) = times.get_or_insert((time, time));
+            *last = time;
+        }
+        stamped
+    }
+
+    /// Decides about each line of a batch, and parses the batch again.
+    fn revise_lines(&mut self, parsed: &mut ParsedBatch, options: Options, checks_unit: bool) {
         let mut revised = ParsedBatch::default();
         for chunk in std::mem::take(&mut parsed.chunks) {
             if !matches!(chunk.format, ChunkFormat::Text | ChunkFormat::Bytes) {
@@ -177,8 +248,7 @@ impl LineTimes {
         self.values.insert(policy, &point)?;
         if arrival.is_some() {
             line.text.pop_if(|byte| *byte == b'\n');
-            let units = default_time / options.precision.nanoseconds();
-            line.text.extend_from_slice(format!(" {units}\n").as_bytes());
+            line.text.extend_from_slice(time_suffix(default_time, options).as_bytes());
         }
         Ok(())
     }
@@ -200,6 +270,11 @@ impl LineTimes {
         let finished = self.reads.partition_point(|read| read.newlines < line);
         self.reads.drain(..finished.min(self.reads.len().saturating_sub(1)));
     }
+}
+
+/// The end of a line that states this time.
+fn time_suffix(time: i64, options: Options) -> String {
+    format!(" {}\n", time / options.precision.nanoseconds())
 }
 
 /// Truncates a time to the precision, as the parser does with its default time.

@@ -103,6 +103,27 @@ async fn lines_within_one_unit_of_the_precision_do_not_replace_each_other() {
 }
 
 #[tokio::test]
+async fn a_batch_in_which_no_line_has_a_time_is_treated_as_its_single_lines_are() {
+    let pieces = [
+        "# a\nm v=1\n\nn s=\"x\ny\"\n",
+        "m v=2\n",
+        "m v=3\nn s=\"z\"\n",
+        "m v=4\nm v=4\n",
+        "m v=5",
+    ];
+    let seconds = |batch| LoadOptions::new("db").precision(Precision::Seconds).batch(batch);
+    let nanoseconds = |batch| LoadOptions::new("db").batch(batch);
+
+    let exact = stream(&pieces, nanoseconds(1)).await;
+    let coarse = stream(&pieces, seconds(1)).await;
+    assert_eq!((exact.1.len(), coarse.1.len()), (0, 3), "{coarse:?}");
+    for batch in [2, 3, 5000] {
+        assert_eq!(stream(&pieces, nanoseconds(batch)).await, exact);
+        assert_eq!(stream(&pieces, seconds(batch)).await, coarse);
+    }
+}
+
+#[tokio::test]
 async fn a_file_and_a_given_time_keep_one_time() {
     let (lines, rejected) =
         stream(&["m v=1\n", "m v=2\n", "n v=3\n"], LoadOptions::new("db").default_time(7)).await;
