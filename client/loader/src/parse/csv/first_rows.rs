@@ -64,10 +64,11 @@ pub(super) fn check_times(rows: &CsvRowFormat, all: &[(&str, usize)]) -> Result<
     }
 
     // The reason of a single row has general advice, which the patterns that fit replace.
-    if let Some((message, advice)) = first.as_ref().zip(pattern_advice(rows, all)) {
-        let facts =
-            message.split_once("; --time-format").map_or(message.as_str(), |(facts, _)| facts);
-        return Err(format!("{facts}; {advice}"));
+    if let Some((row, line)) = all.first()
+        && let Some(advice) = pattern_advice(rows, all)
+        && let Some(fault) = rows.time_fault(row)
+    {
+        return Err(format!("line {line}: {fault}; {advice}"));
     }
 
     let times: Vec<&CsvColumn> =

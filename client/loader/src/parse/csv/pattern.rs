@@ -9,7 +9,10 @@ use chrono::{
     format::{Fixed, Item, Numeric, Parsed, StrftimeItems, parse_and_remainder},
 };
 
-use super::zone::{DefaultTimeZone, PossibleInstants};
+use super::{
+    time::TimeError,
+    zone::{DefaultTimeZone, PossibleInstants},
+};
 
 /// The parts of a Go layout, with their patterns. Each part is listed before any part that is a
 /// prefix of it.
@@ -36,17 +39,17 @@ pub(super) fn read(
     text: &str,
     pattern: &str,
     zone: DefaultTimeZone,
-) -> Result<PossibleInstants, String> {
+) -> Result<PossibleInstants, TimeError> {
     let mut components = ParsedTime::default();
     let rest = StrftimeItems::new(pattern).try_fold(text, |rest, item| components.take(rest, item));
     if rest != Some("") {
-        return Err(format!("the time {text:?} is not written as {pattern:?}"));
+        return Err(format!("the time {text:?} is not written as {pattern:?}").into());
     }
     let wrong = || {
-        format!(
+        TimeError::from(format!(
             "the time {text:?} is written as {pattern:?}, but that date or clock time does not \
              exist, or --time-format lacks a part: a day needs %Y and %m, and %I needs %p"
-        )
+        ))
     };
     if components.parsed.timestamp().is_some() {
         return components.parsed.to_datetime().map(|time| [time.to_utc(); 2]).map_err(|_| wrong());
@@ -54,7 +57,7 @@ pub(super) fn read(
     let local = components.local().ok_or_else(wrong)?;
     let is_zulu = pattern.ends_with('Z') && !pattern.contains("%Z");
     match components.parsed.to_fixed_offset() {
-        Ok(offset) => DefaultTimeZone::Offset(offset).at(local),
+        Ok(offset) => Ok(DefaultTimeZone::Offset(offset).at(local)?),
         Err(_) if is_zulu && matches!(zone, DefaultTimeZone::Unknown(_)) => zone.named(local, "Z"),
         Err(_) => zone.named(local, components.zone),
     }

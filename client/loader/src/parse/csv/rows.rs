@@ -33,7 +33,7 @@ use super::{
     replacing::{REPLACES_VALUES, TAGS_ADVICE},
     settings::{CsvSettings, declare, missing_option},
     stored::CellMeaning,
-    time::CsvTimeParser,
+    time::{CsvTimeParser, TimeError},
     value::{by_format, type_of, value},
     zone::names_utc,
 };
@@ -450,6 +450,15 @@ impl CsvRowFormat {
         })
     }
 
+    /// The fault that [`Self::check_time`] finds in the time of a row, without its general advice.
+    pub(super) fn time_fault(&self, row: &str) -> Option<String> {
+        let parser = self.settings.times.assuming_utc();
+        let fault = self.with_entries(row, |entries| {
+            Ok(read_time(entries, &parser, Precision::Nanoseconds).err())
+        });
+        Some(fault.ok()??.reason)
+    }
+
     /// Whether the time of a valid row names no zone.
     pub(super) fn lacks_zone(&self, row: &str) -> bool {
         self.check_time_with(&self.settings.times.needing_zone(), row).is_err()
@@ -566,12 +575,23 @@ fn instants(
     parser: &CsvTimeParser,
     unit: Precision,
 ) -> Result<[i64; 2], CsvRowError> {
+    read_time(entries, parser, unit).map_err(|error| {
+        let time_entry = entries.iter().find(|entry| entry.column.role == ColumnRole::Time);
+        CsvRowError { at: time_entry.map_or(0, |entry| entry.at), reason: error.to_string() }
+    })
+}
+
+/// Like [`instants`], with the parser's own error.
+fn read_time(
+    entries: &[ColumnEntry<'_>],
+    parser: &CsvTimeParser,
+    unit: Precision,
+) -> Result<[i64; 2], TimeError> {
     let all = entries.iter().filter(|entry| entry.column.role == ColumnRole::Time);
-    let at = all.clone().next().map_or(0, |entry| entry.at);
     let mut time_cells: Vec<&ColumnEntry<'_>> =
         all.filter(|entry| !entry.text.is_empty()).collect();
     if time_cells.is_empty() {
-        return Err(CsvRowError { at, reason: "the row has no time".to_owned() });
+        return Err("the row has no time".to_owned().into());
     }
 
     let is_utc = parser.needs_zone() && time_cells.iter().any(|cell| names_utc(&cell.column.name));
@@ -586,11 +606,10 @@ fn instants(
     let is_clock = |entry: &ColumnEntry<'_>| entry.text.bytes().take(3).any(|byte| byte == b':');
     let has_format = parser.has_format();
     time_cells.sort_by_key(|entry| (!has_format && is_clock(entry), entry.column.part));
-    let time = read(&time_cells).or_else(|reason| {
+    read(&time_cells).or_else(|error| {
         time_cells.sort_by_key(|entry| is_clock(entry));
-        read(&time_cells).map_err(|_| reason)
-    });
-    time.map_err(|reason| CsvRowError { at, reason })
+        read(&time_cells).map_err(|_| error)
+    })
 }
 
 /// The options for a cell that does not fit the type of its column, in words that follow the

@@ -4,6 +4,8 @@
 //! a pattern. A local time that a change of clocks skipped is refused. For a local time that it
 //! repeated, the caller gets both instants.
 
+use std::fmt;
+
 use chrono::{
     NaiveDate, NaiveDateTime, NaiveTime, TimeDelta,
     format::{Item, StrftimeItems},
@@ -32,6 +34,33 @@ enum CsvTimeFormat {
     Days,
     /// A `strftime` pattern, with `%d` and the like.
     Pattern(String),
+}
+
+/// Why a text is not a time.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct TimeError {
+    pub(super) reason: String,
+    /// The general advice on `--time-format`, which a pattern that fits can replace.
+    pub(super) format_advice: Option<String>,
+}
+
+impl TimeError {
+    pub(super) fn with_advice(reason: String, advice: impl Into<String>) -> Self {
+        Self { reason, format_advice: Some(advice.into()) }
+    }
+}
+
+impl From<String> for TimeError {
+    fn from(reason: String) -> Self {
+        Self { reason, format_advice: None }
+    }
+}
+
+impl fmt::Display for TimeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.reason)?;
+        self.format_advice.as_ref().map_or(Ok(()), |advice| write!(f, "; {advice}"))
+    }
 }
 
 impl CsvTimeFormat {
@@ -97,7 +126,7 @@ impl CsvTimeParser {
         text: &str,
         layout: &str,
         unit: Precision,
-    ) -> Result<[i64; 2], String> {
+    ) -> Result<[i64; 2], TimeError> {
         let [first, second] = match &self.format {
             Some(CsvTimeFormat::Pattern(pattern)) => pattern::read(text, pattern, self.zone)?,
             Some(CsvTimeFormat::Days) => {
@@ -108,10 +137,8 @@ impl CsvTimeParser {
                 })?)?
             }
             None if !layout.is_empty() => {
-                pattern::read(text, layout, self.zone).map_err(|message| {
-                    format!(
-                        "{message}; the header gives this layout, and --time-format overrides it"
-                    )
+                pattern::read(text, layout, self.zone).map_err(|error| {
+                    format!("{error}; the header gives this layout, and --time-format overrides it")
                 })?
             }
             None | Some(CsvTimeFormat::Rfc3339) if is_date(text) => {
@@ -120,10 +147,10 @@ impl CsvTimeParser {
                     11..=13 => "ms",
                     _ => "us",
                 };
-                return Err(format!(
-                    "the time {text:?} may be a date or a number; --time-format '{}' or --time-format \
-                     {unit} says which",
-                    &"%Y%m%d%H%M%S"[..text.len() - 2]
+                let pattern = &"%Y%m%d%H%M%S"[..text.len() - 2];
+                return Err(TimeError::with_advice(
+                    format!("the time {text:?} may be a date or a number"),
+                    format!("--time-format '{pattern}' or --time-format {unit} says which"),
                 ));
             }
             format => {
@@ -136,16 +163,17 @@ impl CsvTimeParser {
         };
 
         let both = first.timestamp_nanos_opt().zip(second.timestamp_nanos_opt());
-        both.map(Into::into).ok_or_else(|| format!("the time {text:?} is out of range"))
+        both.map(Into::into).ok_or_else(|| format!("the time {text:?} is out of range").into())
     }
 
     /// Parses a time without a pattern: a date (year first, or day first with dots), then a clock
     /// time, then a zone.
-    fn infer(&self, text: &str) -> Result<PossibleInstants, String> {
+    fn infer(&self, text: &str) -> Result<PossibleInstants, TimeError> {
         let unclear = || {
-            format!(
-                "the time {text:?} is ambiguous or in an unknown format; --time-format PATTERN \
-                 says how it is written, with %d, %m, %Y, %H and %M as in strftime"
+            TimeError::with_advice(
+                format!("the time {text:?} is ambiguous or in an unknown format"),
+                "--time-format PATTERN says how it is written, with %d, %m, %Y, %H and %M as in \
+                 strftime",
             )
         };
         let (day, rest) = text.split_once(['T', 't', ' ']).unwrap_or((text, ""));
@@ -260,8 +288,8 @@ mod tests {
     const HOUR: i64 = 3_600_000_000_000;
 
     fn read(text: &str, format: Option<&str>, zone: Option<&str>) -> Result<i64, String> {
-        let [first, second] =
-            CsvTimeParser::new(format, zone).unwrap().read(text, "", Precision::Seconds)?;
+        let read = CsvTimeParser::new(format, zone).unwrap().read(text, "", Precision::Seconds);
+        let [first, second] = read.map_err(|error| error.to_string())?;
         if first == second { Ok(first) } else { Err(format!("twice: {first} and {second}")) }
     }
 

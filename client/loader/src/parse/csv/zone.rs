@@ -11,6 +11,8 @@ use chrono::{
 };
 use chrono_tz::{OffsetName, TZ_VARIANTS, Tz};
 
+use super::time::TimeError;
+
 /// The earlier and the later instant that a local time may mean. They differ only in the hour that
 /// clocks repeat.
 pub(super) type PossibleInstants = [DateTime<Utc>; 2];
@@ -91,19 +93,19 @@ impl DefaultTimeZone {
         self,
         local: NaiveDateTime,
         name: &str,
-    ) -> Result<PossibleInstants, String> {
+    ) -> Result<PossibleInstants, TimeError> {
         match name {
-            "" => return self.at(local),
+            "" => return Ok(self.at(local)?),
             "Z" | "z" | "UTC" | "GMT" => return Ok([local.and_utc(); 2]),
             _ => {}
         }
         if let Some(zone) = parse_explicit_zone(name) {
-            return zone.at(local);
+            return Ok(zone.at(local)?);
         }
         if !name.chars().all(char::is_alphabetic) {
-            return Err(format!(
-                "{local} is followed by {name:?}, which is not a time zone; --time-format says \
-                 how the time is written"
+            return Err(TimeError::with_advice(
+                format!("{local} is followed by {name:?}, which is not a time zone"),
+                "--time-format says how the time is written",
             ));
         }
         let time = match self {
@@ -123,6 +125,7 @@ impl DefaultTimeZone {
                  zone; --timezone ZONE names the zone that uses it on that day, such as \
                  Europe/Berlin for CET"
             )
+            .into()
         })
     }
 }
