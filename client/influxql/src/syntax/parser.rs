@@ -40,8 +40,24 @@ const ONLY_AS_COMMAND: &str = "send it to a gateway, or run it with 'quorate ql'
 
 /// Why a text is not a valid query. The message gives the position, unless it names the clause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct ParseError(String);
+#[error("{message}")]
+pub struct ParseError {
+    message: String,
+    at: Option<TextPosition>,
+}
+
+impl ParseError {
+    const fn at(message: String, at: TextPosition) -> Self {
+        Self { message, at: Some(at) }
+    }
+
+    /// The line and the character that the message names.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn position(&self) -> Option<(usize, usize)> {
+        self.at.map(|at| (at.line as usize, at.char as usize))
+    }
+}
 
 type ParseResult<T> = Result<T, ParseError>;
 
@@ -323,7 +339,7 @@ impl<'a, 'h> StatementParser<'a, 'h> {
         };
         // InfluxDB gives the position of the character before the slash.
         let at = TextPosition { char: at.char.saturating_sub(1).max(1), ..at };
-        pattern.map_err(|why| self.refuse(format!("{why} at {at}")))
+        pattern.map_err(|why| self.refuse_at(at, format!("{why} at {at}")))
     }
 
     /// One or more items with commas between them.
@@ -377,7 +393,7 @@ impl<'a, 'h> StatementParser<'a, 'h> {
 
         let mut next = self.lexer.token();
         if let Some(why) = self.charge(&next).err().filter(|_| self.limit_error.is_none()) {
-            self.limit_error = Some(ParseError(format!("{why} at {}", next.at)));
+            self.limit_error = Some(ParseError::at(format!("{why} at {}", next.at), next.at));
         }
         if self.limit_error.is_some() {
             next.kind = TokenKind::End;
@@ -428,7 +444,8 @@ impl<'a, 'h> StatementParser<'a, 'h> {
     /// Like [`Self::unexpected`], and also says what to write.
     fn unexpected_with_advice(&self, expected: &str, advice: &str) -> ParseError {
         let found = self.found();
-        ParseError(format!("found {found}, expected {expected} at {}; {advice}", self.next.at))
+        let at = self.next.at;
+        ParseError::at(format!("found {found}, expected {expected} at {at}; {advice}"), at)
     }
 
     fn unexpected_word(&self, expected: &[Keyword]) -> ParseError {
@@ -438,7 +455,7 @@ impl<'a, 'h> StatementParser<'a, 'h> {
 
     /// An error at the next token. Its text quotes the query only through [`Self::found`].
     fn error_at_next_token(&self, text: &str) -> ParseError {
-        ParseError(format!("{text} at {}", self.next.at))
+        ParseError::at(format!("{text} at {}", self.next.at), self.next.at)
     }
 
     /// Returns an error with this whole message, which may quote the query. After a password, the
@@ -447,7 +464,13 @@ impl<'a, 'h> StatementParser<'a, 'h> {
         if self.secret {
             return self.error_at_next_token("invalid statement after a password");
         }
-        ParseError(shorten(format_args!("{}", message.into())))
+        ParseError { message: shorten(format_args!("{}", message.into())), at: None }
+    }
+
+    /// Like [`Self::refuse`], for a message that names the position `at`.
+    fn refuse_at(&self, at: TextPosition, message: String) -> ParseError {
+        let error = self.refuse(message);
+        ParseError { at: error.at.or(Some(at)), ..error }
     }
 }
 

@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use quorate_client::{Batch, Client, WriteOptions};
-use quorate_influxql::{Bound, Command, Context, parse_with_minutes, retentions_in_minutes};
+use quorate_influxql::{
+    Bound, Command, Context, ParseError, parse_with_minutes, retentions_in_minutes,
+};
 use quorate_protocol::line;
 
 use crate::fail::Fail;
@@ -47,10 +49,7 @@ pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<ScriptStep>, Fail> 
         parse_with_minutes(text, bound).map(|all| all.into_iter().map(step).collect::<Vec<_>>())
     };
     // The error of a text that has this many lines before it.
-    let error = |text: &str, before: usize| {
-        let error = commands(&("\n".repeat(before) + text)).err();
-        error.map(|error| error.to_string()).unwrap_or_default()
-    };
+    let error = |text: &str, before: usize| commands(&("\n".repeat(before) + text)).err();
 
     let whole_or_by_line = |text: &str, before: usize| {
         commands(text).or_else(|_| {
@@ -60,9 +59,14 @@ pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<ScriptStep>, Fail> 
                     // The reading that gets further is the one that was meant.
                     let whole = error(text, before);
                     let alone = error(line, at);
-                    let reached = position(&alone).unwrap_or((at + 1, usize::MAX));
-                    let is_by_line = position(&whole).is_some_and(|error_at| error_at < reached);
+                    let reached = alone
+                        .as_ref()
+                        .and_then(ParseError::position)
+                        .unwrap_or((at + 1, usize::MAX));
+                    let whole_at = whole.as_ref().and_then(ParseError::position);
+                    let is_by_line = whole_at.is_some_and(|error_at| error_at < reached);
                     let error = if is_by_line { alone } else { whole };
+                    let error = error.map(|error| error.to_string()).unwrap_or_default();
                     Fail::usage(format!("error parsing query: {error}"))
                 })?);
             }
@@ -94,13 +98,6 @@ pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<ScriptStep>, Fail> 
         steps.extend(whole_or_by_line(&pending, before)?);
         Ok(steps)
     })
-}
-
-/// The line and the character that an error of the parser names.
-fn position(error: &str) -> Option<(usize, usize)> {
-    let (line, rest) = error.rsplit_once(" at line ")?.1.split_once(", char ")?;
-    let character = rest.split(|character: char| !character.is_ascii_digit()).next()?;
-    Some((line.parse().ok()?, character.parse().ok()?))
 }
 
 /// The rest of a text whose first word is this one, in any case.

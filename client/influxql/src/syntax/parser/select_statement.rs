@@ -63,7 +63,7 @@ impl StatementParser<'_, '_> {
         if let Some(op) =
             expr.find_in_values(&|node| logical_operator(node).is_some()).and_then(logical_operator)
         {
-            return Err(self.refuse(format!(
+            return Err(self.refuse_at(at, format!(
                 "invalid operator {op} in SELECT clause at {at}; operator is intended for WHERE clause"
             )));
         }
