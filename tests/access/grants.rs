@@ -341,7 +341,9 @@ fn a_client_sees_the_databases_it_may_use_and_hears_of_grants_at_once() {
         let error = write(&app, "theirs", &[sample(0, 1)], &options, &ledger).await.unwrap_err();
         assert_eq!(error.code(), Code::Unauthorised, "{error}");
         assert_eq!(error.failed[0].certainty, quorate_client::error::Certainty::Definite);
-        assert!(error.to_string().contains("`quorate grant app DATABASE --role write`"), "{error}");
+        let remedy = "`quorate grant app DATABASE --role write`";
+        assert!(format!("{error:#}").contains(remedy), "{error:#}");
+        assert!(!error.failed[0].detail.contains(remedy), "{error}");
         admin.admin().change_metadata(revoke("app", GrantScope::Everything)).await.unwrap();
         sees(&[]).await;
         admin

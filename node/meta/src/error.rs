@@ -58,7 +58,7 @@ pub enum MetaError {
     },
     /// The change was asked for with a certificate that is revoked.
     #[error(
-        "the certificate {serial} is revoked, and nothing was changed; ask an admin for a new one"
+        "the certificate {serial} is revoked, and nothing was changed; help: ask an admin for a new one"
     )]
     Revoked {
         /// Its serial number.

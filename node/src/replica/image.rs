@@ -46,7 +46,7 @@ impl LocalReplicas {
             let needed = needed.div_ceil(1 << 20);
             let free = free >> 20;
             let detail = format!(
-                "shard {shard} needs {needed} MiB, and {free} MiB are free; free some space and \
+                "shard {shard} needs {needed} MiB, and {free} MiB are free; help: free some space and \
                  try again"
             );
             return Err(self.cx.failure(Code::DiskFull, detail));

@@ -105,7 +105,7 @@ impl LocalReplicas {
                 Some(listed) => {
                     let rule = format!(
                         "field '{}' of '{}' is {} in this retention policy, and {} in another \
-                         one, which this client's version cannot handle; upgrade the client",
+                         one, which this client's version cannot handle; help: upgrade the client",
                         first.name.escape_ascii(),
                         measurement.escape_ascii(),
                         listed.kind.name(),

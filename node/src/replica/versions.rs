@@ -185,7 +185,7 @@ impl LocalReplicas {
         self.cx.clocks.floor.raise(version.0);
         if version > self.cx.highest_credible() {
             let detail = "the data was written under a clock that was ahead, and the cluster \
-                          cannot accept that yet; see 'quorate status'";
+                          cannot accept that yet; help: see 'quorate status'";
             return Err(self.cx.failure(Code::ClockSkew, detail));
         }
         self.saw_passed_on(version);

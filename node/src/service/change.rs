@@ -296,7 +296,7 @@ impl NodeServices {
             }
             Change::CreateGroups { times, .. } => {
                 let Some(first) = remove_future_times(times, limit) else { return Ok(None) };
-                let detail = format!("{first} ns; check the precision of the timestamps");
+                let detail = format!("{first} ns; help: check the precision of the timestamps");
                 if times.is_empty() {
                     return Err(self.cx.failure(Code::FutureTime, detail));
                 }

@@ -130,7 +130,7 @@ impl NodeServices {
             let Ok(Some(node)) = timeout_at(deadline, fences.next()).await else {
                 let detail = format!(
                     "the deletion is recorded, but reads may still show its values, because \
-                     {why}; repeat it when these nodes are up"
+                     {why}; help: repeat it when these nodes are up"
                 );
                 return Err(self.cx.failure(Code::DeadlineExceeded, detail));
             };

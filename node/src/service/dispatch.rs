@@ -287,8 +287,9 @@ pub(super) async fn dispatch(
         CheckFormat::OP => answer!(CheckFormat, |body| async move {
             let CheckFormat { format } = body;
             if format > crate::shard::FORMAT {
-                let detail =
-                    format!("shards of format {format} need a later version; upgrade every node");
+                let detail = format!(
+                    "shards of format {format} need a later version; help: upgrade every node"
+                );
                 return Err(work.cx.failure(Code::Unsupported, detail));
             }
             Ok(without_payload(FormatChecked {}))

@@ -48,7 +48,7 @@ const MINIMAL_OPS: [u16; 8] = [
 ];
 /// The message with which a minimal client is refused a scan.
 const OTHER_TYPES: &str = "a field has another type in this retention policy than in another one, \
-                           which this client's version cannot handle; upgrade it";
+                           which this client's version cannot handle; help: upgrade the client";
 
 /// The data that a request touches.
 struct RequestScope {
@@ -122,7 +122,7 @@ impl NodeServices {
         let (verb, role) = if access.write { ("write to", "write") } else { ("read", "read") };
         let name = peer.identity.name();
         let detail = format!(
-            "client '{name}' is not granted to {verb} {place}; an admin allows it with `quorate grant {}`",
+            "client '{name}' is not granted to {verb} {place}; help: an admin allows it with `quorate grant {}`",
             shell::arguments(&[name, "DATABASE"], &format!("--role {role}"))
         );
         Some(self.cx.failure(Code::Unauthorised, detail))
@@ -140,7 +140,7 @@ impl NodeServices {
         }
         if request.op != Scan::OP {
             let detail =
-                format!("this request needs protocol 1.{OLDEST_MINOR}; upgrade this client");
+                format!("this request needs protocol 1.{OLDEST_MINOR}; help: upgrade this client");
             return Some(self.cx.failure(Code::Unsupported, detail));
         }
 

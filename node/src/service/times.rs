@@ -54,7 +54,7 @@ impl NodeServices {
         let clocks = &self.cx.clocks;
         self.cx.read_clocks(Duration::ZERO).await;
         clocks.confirm(request.up_to_ns);
-        let detail = "too few members have reported a valid clock; start the nodes that are down, \
+        let detail = "too few members have reported a valid clock; help: start the nodes that are down, \
                       and check the clocks";
         let trusted_ns = clocks.trusted().ok_or_else(|| self.cx.failure(Code::NotReady, detail))?;
         let median_ns = clocks.doubt().map_or(trusted_ns, |doubt| doubt.median_ns);

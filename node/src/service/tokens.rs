@@ -62,7 +62,9 @@ impl NodeServices {
     ) -> Result<(), Failure> {
         match change {
             Change::CreateToken { name, .. } if name == LOCK && *change != create_lock() => {
-                Err(self.cx.failure(Code::Invalid, "this name is reserved; choose another name"))
+                Err(self
+                    .cx
+                    .failure(Code::Invalid, "this name is reserved; help: choose another name"))
             }
             Change::RevokeToken { name } if name != LOCK => {
                 // Catch up first. An older map could lack the token, or still have a placeholder
@@ -95,7 +97,7 @@ impl NodeServices {
                 {
                     return Ok(());
                 }
-                let detail = "gateways require a password while a user has one; SHOW USERS lists them, and DROP USER removes one";
+                let detail = "gateways require a password while a user has one; help: SHOW USERS lists them, and DROP USER removes one";
                 Err(self.cx.failure(Code::AlreadyExists, detail))
             }
             _ => Ok(()),

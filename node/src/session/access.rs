@@ -194,7 +194,9 @@ const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule
 #[non_exhaustive]
 pub enum Denied {
     /// The certificate has none of the roles that allow the request.
-    #[error("needs a certificate with role {0}; 'quorate invite --help' shows how to issue one")]
+    #[error(
+        "needs a certificate with role {0}; help: 'quorate invite --help' shows how to issue one"
+    )]
     Role(Role),
     /// Only nodes may ask.
     #[error("only nodes may send this request")]

@@ -215,7 +215,8 @@ fn dropped_fields(
 
 fn check_size(deletion: &Deletion) -> Result<(), ChangeRefusal> {
     if weight_of(&deletion.predicate().tags) > MAX_RECORD_BYTES {
-        let detail = "the condition of the deletion takes more than 1 MiB; split it into several";
+        let detail =
+            "the condition of the deletion takes more than 1 MiB; help: split it into several";
         return Err(refuse(Code::TooLarge, detail));
     }
     Ok(())
