@@ -255,6 +255,8 @@ struct Account {
     /// The nodes that keep a hint.
     holders: Nodes,
     has_refusal: bool,
+    /// Whether an owner has refused its own copy, and not only a hint.
+    has_refused_copy: bool,
     /// Whether a node has the part, or may have it.
     may_exist: bool,
 }
@@ -287,6 +289,7 @@ impl Hash for World<'_> {
         if self.told == Told::Nothing {
             let Account { asked, failed, holders, has_refusal, may_exist, .. } = self.account;
             (asked, failed, holders, has_refusal, may_exist, self.out_of_reach_at).hash(hasher);
+            (self.account.has_refused_copy && !may_exist).hash(hasher);
         }
     }
 }
@@ -476,6 +479,8 @@ impl<'a> World<'a> {
             account.objecting |= bit;
             account.has_refusal = true;
         }
+        account.has_refused_copy |=
+            matches!(fate, Corrupt | ClockSkew | SeriesLimit | OutOfGroup | Moved);
         account.may_exist |= matches!(fate, Stored | Lost | Late);
 
         match fate {
@@ -594,7 +599,7 @@ impl World<'_> {
         if miss.certainty == Certainty::Indefinite {
             ensure(miss.moved.is_none(), "rows that may be stored are routed again")?;
             ensure(self.has_sent || self.scene.is_repeated, "doubt about an unsent part")?;
-            let may_be_refused = self.account.has_refusal && !self.account.may_exist;
+            let may_be_refused = self.account.has_refused_copy && !self.account.may_exist;
             ensure(!may_be_refused || self.tick > 0, "doubt about a refused part, without grace")?;
             return self.tell(Told::Indefinite);
         }
