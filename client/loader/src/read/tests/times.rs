@@ -104,13 +104,8 @@ async fn lines_within_one_unit_of_the_precision_do_not_replace_each_other() {
 
 #[tokio::test]
 async fn a_batch_in_which_no_line_has_a_time_is_treated_as_its_single_lines_are() {
-    let pieces = [
-        "# a\nm v=1\n\nn s=\"x y\"\n",
-        "m v=2\n",
-        "m v=3\nn s=\"z\"\n",
-        "m v=4\nm v=4\n",
-        "m v=5",
-    ];
+    let pieces =
+        ["# a\nm v=1\n\nn s=\"x y\"\n", "m v=2\n", "m v=3\nn s=\"z\"\n", "m v=4\nm v=4\n", "m v=5"];
     let seconds = |batch| LoadOptions::new("db").precision(Precision::Seconds).batch(batch);
     let nanoseconds = |batch| LoadOptions::new("db").batch(batch);
 
