@@ -11,6 +11,8 @@ use bytes::Bytes;
 
 use crate::schema::FieldType;
 
+#[doc(hidden)]
+pub mod digits;
 pub mod key;
 pub mod text;
 pub mod time;

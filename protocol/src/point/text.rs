@@ -6,7 +6,7 @@
 
 use std::io::Write;
 
-use super::ValueRef;
+use super::{ValueRef, digits};
 
 /// Appends `key fields time`, without a newline. `fields` come sorted bytewise by (unescaped) name.
 pub fn write_line<'a>(
@@ -24,8 +24,8 @@ pub fn write_line<'a>(
         write_value(out, value);
         separator = b',';
     }
-    // Writing to a Vec cannot fail.
-    let _ = write!(out, " {time}");
+    out.push(b' ');
+    digits::write_integer(out, time);
 }
 
 /// Appends a field's name, escaped. A quote is escaped only if a backslash precedes it.
@@ -42,12 +42,18 @@ pub(crate) fn write_field_name(out: &mut Vec<u8>, name: &[u8]) {
 
 /// Appends a value with the suffix or quotes that tell its type.
 pub fn write_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
-    // Writing to a Vec cannot fail.
-    let _ = match value {
+    match value {
         ValueRef::Float(value) => write_float(out, value),
-        ValueRef::Integer(value) => write!(out, "{value}i"),
-        ValueRef::Unsigned(value) => write!(out, "{value}u"),
-        ValueRef::Boolean(value) => write!(out, "{value}"),
+        ValueRef::Integer(value) => {
+            digits::write_integer(out, value);
+            out.push(b'i');
+        }
+        ValueRef::Unsigned(value) => {
+            digits::write_unsigned(out, value);
+            out.push(b'u');
+        }
+        ValueRef::Boolean(true) => out.extend_from_slice(b"true"),
+        ValueRef::Boolean(false) => out.extend_from_slice(b"false"),
         ValueRef::String(value) => {
             out.push(b'"');
             for &byte in value {
@@ -57,15 +63,19 @@ pub fn write_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
                 out.push(byte);
             }
             out.push(b'"');
-            Ok(())
         }
-    };
+    }
 }
 
 /// Writes the shortest digits that parse back to the same float. It uses an exponent only for very
 /// large or small values.
-fn write_float(out: &mut Vec<u8>, value: f64) -> std::io::Result<()> {
-    if is_plain(value) { write!(out, "{value}") } else { write!(out, "{value:e}") }
+fn write_float(out: &mut Vec<u8>, value: f64) {
+    if is_plain(value) {
+        digits::write_float(out, value);
+    } else {
+        // Writing to a Vec cannot fail.
+        let _ = write!(out, "{value:e}");
+    }
 }
 
 /// Whether a float stays short as a plain decimal.

@@ -7,6 +7,8 @@ use std::io::Write;
 
 use chrono::{DateTime, Datelike, Offset, TimeDelta, TimeZone, Timelike};
 use chrono_tz::Tz;
+use quorate_protocol::point::digits::write_short_decimal;
+pub(super) use quorate_protocol::point::digits::{write_integer, write_unsigned};
 use serde_json::ser::{CompactFormatter, Formatter};
 
 /// The unit in which an answer counts the time since the Unix epoch. The default is the nanosecond.
@@ -48,64 +50,14 @@ impl Default for Epoch {
     }
 }
 
-pub(super) fn write_integer(out: &mut Vec<u8>, value: i64) {
-    if value < 0 {
-        out.push(b'-');
-    }
-    write_unsigned(out, value.unsigned_abs());
-}
-
-/// Appends a number. Numbers make up most of a large answer, and formatters that copy from their
-/// own buffer take three times as long.
-pub(super) fn write_unsigned(out: &mut Vec<u8>, value: u64) {
-    // Write eight digits at a time. Only the first group drops its leading zeros.
-    let high = value / 100_000_000;
-    let digits = eight_digits(value % 100_000_000);
-    let zeros = match high {
-        0 => (digits.trailing_zeros() / 8).min(7),
-        _ => {
-            write_unsigned(out, high);
-            0
-        }
-    };
-    put_digits(out, digits >> (8 * zeros), 8 - zeros);
-}
-
-/// The digits of a number below 10^8, one in each byte, beginning with the lowest byte.
-const fn eight_digits(value: u64) -> u64 {
-    // Each step divides all lanes of the word at once, by multiplying with a reciprocal.
-    let fours = (value / 10_000) | ((value % 10_000) << 32);
-    let hundreds = ((fours * 10_486) >> 20) & 0x7f_0000_007f;
-    let twos = hundreds | ((fours - 100 * hundreds) << 16);
-    let tens = ((twos * 103) >> 10) & 0x000f_000f_000f_000f;
-    tens | ((twos - 10 * tens) << 8)
-}
-
-/// Appends the first `count` digits of a word. It appends all eight and truncates, because a copy
-/// of fixed size needs no function call.
-fn put_digits(out: &mut Vec<u8>, digits: u64, count: u32) {
-    let end = out.len() + count as usize;
-    out.extend_from_slice(&(digits | u64::from_le_bytes([b'0'; 8])).to_le_bytes());
-    out.truncate(end);
-}
-
 /// Appends a float with as few digits as identify it, and without an exponent. A whole number has
 /// no decimal point.
 pub fn write_decimal(out: &mut Vec<u8>, value: f64) {
-    // Fast path for up to four decimals, as most measured values have. No two decimal numbers of up
-    // to 15 digits are the same float, so this form is the shortest.
-    let scaled = (value.abs() * 1e4 + 0.5) as i64;
-    if (1..10_i64.pow(15)).contains(&scaled) && scaled as f64 / 1e4 == value.abs() {
-        if value < 0.0 {
-            out.push(b'-');
-        }
-        write_unsigned(out, scaled.unsigned_abs() / 10_000);
-        let decimals = eight_digits(scaled.unsigned_abs() % 10_000) >> 32;
-        if decimals != 0 {
-            out.push(b'.');
-            put_digits(out, decimals, 8 - decimals.leading_zeros() / 8);
-        }
-    } else if (1e-4..1e15).contains(&value.abs()) {
+    if write_short_decimal(out, value) {
+        return;
+    }
+
+    if (1e-4..1e15).contains(&value.abs()) {
         // In this range the formatter of JSON, which is several times as fast as `Display`, uses no
         // exponent.
         let _ = CompactFormatter.write_f64(out, value);

@@ -37,7 +37,7 @@ fn utc() -> Zone {
 /// The rows as CSV, and the first formula in them.
 fn csv(series: &Series, guards: bool) -> (String, Option<String>) {
     let mut csv = Csv::new(vec![series.columns[0].name.clone()], guards);
-    (csv.header() + &csv.rows(series), csv.formula)
+    (csv.header() + str::from_utf8(&csv.rows(series)).unwrap(), csv.formula)
 }
 
 fn lines(series: &Series) -> String {

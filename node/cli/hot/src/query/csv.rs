@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use quorate_loader::query_output;
 use quorate_protocol::point::{
-    ValueRef,
+    ValueRef, digits,
     key::{measurement_of, unescape_measurement},
 };
 
@@ -42,33 +42,48 @@ impl Csv {
     }
 
     /// The rows of a part of a series, each with its newline.
-    pub fn rows(&mut self, series: &Series) -> String {
+    pub fn rows(&mut self, series: &Series) -> Vec<u8> {
         let escaped = measurement_of(&series.key);
         let measurement = self.cell(&unescape_measurement(escaped), query_output::key_cell);
         let tags = series.key.get(escaped.len() + 1..).unwrap_or_default();
         let tags = self.cell(tags, query_output::key_cell);
+        let name = format!(",{measurement},{tags}");
         let column = |field| series.columns.iter().find(|column| column.name == field);
         let columns: Vec<_> = self.fields.iter().map(column).collect();
-        let mut out = String::new();
+
+        let mut out = Vec::new();
         for (row, time) in series.times.iter().enumerate() {
-            let time = self.dates.map_or_else(|| time.to_string(), |zone| zone.date(*time));
-            out.push_str(&format!("{time},{measurement},{tags}"));
+            match self.dates {
+                Some(zone) => out.extend_from_slice(zone.date(*time).as_bytes()),
+                None => digits::write_integer(&mut out, *time),
+            }
+            out.extend_from_slice(name.as_bytes());
             for column in &columns {
-                out.push(',');
-                match column.and_then(|column| column.get(row)) {
-                    Some(ValueRef::String(text)) => {
-                        out.push_str(&self.cell(text, query_output::text_cell))
-                    }
-                    Some(ValueRef::Float(value)) if value.fract() == 0.0 => {
-                        out.push_str(&format!("{value}.0"))
-                    }
-                    Some(value) => out.push_str(&plain(value)),
-                    None => {}
+                out.push(b',');
+                if let Some(value) = column.and_then(|column| column.get(row)) {
+                    self.write_value(&mut out, value);
                 }
             }
-            out.push('\n');
+            out.push(b'\n');
         }
         out
+    }
+
+    fn write_value(&mut self, out: &mut Vec<u8>, value: ValueRef<'_>) {
+        match value {
+            ValueRef::String(text) => {
+                out.extend_from_slice(self.cell(text, query_output::text_cell).as_bytes());
+            }
+            ValueRef::Float(value) => {
+                digits::write_float(out, value);
+                if value.fract() == 0.0 {
+                    out.extend_from_slice(b".0");
+                }
+            }
+            ValueRef::Integer(value) => digits::write_integer(out, value),
+            ValueRef::Unsigned(value) => digits::write_unsigned(out, value),
+            ValueRef::Boolean(_) => out.extend_from_slice(plain(value).as_bytes()),
+        }
     }
 
     fn cell(&mut self, text: &[u8], write: fn(&str) -> String) -> String {

@@ -4,8 +4,11 @@
 
 use bytes::Bytes;
 use clap::ValueEnum;
-use quorate_protocol::point::{ValueRef, key::SeriesName};
-use serde_json::{Map, Number, Value, json};
+use quorate_protocol::{
+    batch::Column,
+    point::{ValueRef, digits, key::SeriesName},
+};
+use serde_json::{Map, Number, Value};
 
 use super::{csv::Csv, series_table::SeriesTableLayout, zone::Zone};
 use crate::{
@@ -82,7 +85,7 @@ impl Formatter {
             Format::Csv => {
                 let rows = self.csv.rows(series);
                 self.warn_of_formula();
-                self.out.data(rows.as_bytes())
+                self.out.data(&rows)
             }
             Format::Table => self.add_to_table(series),
         }
@@ -111,19 +114,35 @@ impl Formatter {
     }
 
     fn json(&mut self, series: &Series) -> Result<(), Fail> {
+        // Everything but the times and the values is the same in all rows, so encode it once.
         let name = SeriesName::parse(&series.key);
-        let measurement = String::from_utf8_lossy(&name.measurement).into_owned();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let measurement = Value::from(text(&name.measurement));
         let tags: Map<String, Value> =
             name.tags.iter().map(|(key, value)| (text(key), text(value).into())).collect();
+        let tags = Value::Object(tags);
+        let middle = format!(r#","measurement":{measurement},"tags":{tags},"fields":{{"#);
+        let member = |column: &Column| format!("{}:", Value::from(text(&column.name)));
+        let members: Vec<_> = series.columns.iter().map(member).collect();
+
         for (row, time) in series.times.iter().enumerate() {
-            let columns = series.columns.iter();
-            let fields: Map<String, Value> = columns
-                .filter_map(|column| Some((text(&column.name), json_value(column.get(row)?))))
-                .collect();
-            self.out.json(&json!({
-                "time": time, "measurement": measurement, "tags": tags, "fields": fields,
-            }))?;
+            let line = &mut self.buffer;
+            line.clear();
+            line.extend_from_slice(br#"{"time":"#);
+            digits::write_integer(line, *time);
+            line.extend_from_slice(middle.as_bytes());
+            for (member, column) in members.iter().zip(&series.columns) {
+                let Some(value) = column.get(row) else { continue };
+                line.extend_from_slice(member.as_bytes());
+                // Writing to a `Vec` cannot fail.
+                let _ = serde_json::to_writer(&mut *line, &json_value(value));
+                line.push(b',');
+            }
+            line.pop_if(|last| *last == b',');
+            line.extend_from_slice(b"}}");
+
+            self.out.json_text(line)?;
+            self.out.bytes(b"\n")?;
         }
         Ok(())
     }
