@@ -271,7 +271,9 @@ impl Service for NodeService {
                 Scan::OP => return stream_in_epoch!(Scan, scan, &peer),
                 Select::OP => {
                     return match query::select_op::decode(&request) {
-                        Ok((body, epoch, cut)) => services.select(body, epoch, cut, reply).await,
+                        Ok((body, epoch, cut)) => {
+                            services.select(body, epoch, cut, peer.minor, reply).await
+                        }
                         Err(error) => reply.fail(malformed(&services, &error)).await,
                     };
                 }
@@ -280,7 +282,7 @@ impl Service for NodeService {
                 Locate::OP => return stream!(Locate, locate),
                 Gather::OP => {
                     return match request.message_with_more::<Gather, u32>() {
-                        Ok((body, cut)) => services.gather(body, cut, reply).await,
+                        Ok((body, cut)) => services.gather(body, cut, peer.minor, reply).await,
                         Err(error) => reply.fail(malformed(&services, &error)).await,
                     };
                 }

@@ -17,7 +17,9 @@ use crate::{
     schema::FieldType,
 };
 
+mod area;
 mod codec;
+mod deviations;
 mod floats;
 mod function;
 mod sum;
@@ -25,7 +27,9 @@ mod windows;
 
 pub(crate) use self::sum::two_sum;
 pub use self::{
+    area::Area,
     codec::FieldWindows,
+    deviations::Deviations,
     floats::FloatSummary,
     function::{Function, SumOverflow},
     sum::Sum,

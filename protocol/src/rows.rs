@@ -13,7 +13,7 @@ pub use crate::{
     rows::block::BlockError,
 };
 
-mod block;
+pub(crate) mod block;
 #[doc(hidden)]
 pub mod cut;
 pub mod digest;

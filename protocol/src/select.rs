@@ -24,6 +24,7 @@ mod grid;
 pub mod group;
 mod listed;
 mod matcher;
+mod pack;
 mod reducer;
 mod table;
 mod totals;
@@ -38,6 +39,7 @@ pub use self::{
     grid::Grid,
     listed::Listed,
     matcher::{MAX_PATTERNS, Matcher},
+    pack::Packer,
     reducer::Reducer,
     table::{FieldCells, Table},
 };
@@ -73,6 +75,16 @@ impl Selection {
     pub fn grouped(self, grouping: Grouping) -> Self {
         let output = Output::Windows(grouping.grid.clone());
         Self { output, grouping: Some(Box::new(grouping)), ..self }
+    }
+
+    /// Leaves out what a node that speaks this minor version of the protocol does not know. Its
+    /// tables then lack some columns, which [`Table::fits`] detects.
+    #[doc(hidden)]
+    pub fn restrict_to(&mut self, minor: u16) {
+        if let Some(grouping) = self.grouping.as_mut().filter(|_| minor < Grouping::STATES_MINOR) {
+            grouping.deviations = false;
+            grouping.areas = false;
+        }
     }
 
     /// Returns `First` or `Last` if this is a grouped selection that needs only the first or only
@@ -161,9 +173,18 @@ pub struct Grouping {
     /// meaningless. It takes effect if the selection has one field, one window, and `First` or
     /// `Last` as its only selector.
     pub only_ends: bool,
+    /// Whether the [`Deviations`](crate::aggregate::Deviations) of numbers are wanted.
+    #[serde(skip)]
+    pub deviations: bool,
+    /// Whether the [`Area`](crate::aggregate::Area) under the points of numbers is wanted.
+    #[serde(skip)]
+    pub areas: bool,
 }
 
 impl Grouping {
+    /// The minor version of the protocol from which tables can have deviations and areas.
+    const STATES_MINOR: u16 = 10;
+
     /// A grouping by these tags and windows that computes only the counts.
     #[must_use]
     pub const fn new(grid: Grid, tags: Vec<Bytes>) -> Self {
@@ -177,7 +198,16 @@ impl Grouping {
             bytes,
             only_digests: false,
             only_ends: false,
+            deviations: false,
+            areas: false,
         }
+    }
+
+    /// The windows whose partial aggregates can replace the tables, series by series. Returns
+    /// `None` if only rows can, because a partial aggregate has no deviations and no area.
+    #[must_use]
+    pub fn grid_by_series(&self) -> Option<&Grid> {
+        (!self.deviations && !self.areas).then_some(&self.grid)
     }
 }
 

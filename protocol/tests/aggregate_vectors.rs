@@ -4,9 +4,12 @@ use quorate_protocol::{
     aggregate::{FieldWindows, Partial, Sum},
     id::{FieldId, Version},
     point::Value,
-    rows::{Column, Rows},
+    rows::{Column, Presence, Rows, Values},
     schema::FieldType,
-    select::{Evaluator, Grid, Grouping, Output, Reducer, Selection, Selector, SeriesAnswer},
+    select::{
+        EncodedAnswer, Evaluator, Grid, Grouping, Output, Packer, Reducer, Selection, Selector,
+        SeriesAnswer,
+    },
 };
 use quorate_test_support::spec::vectors;
 
@@ -87,8 +90,10 @@ fn bad_field_windows() {
 #[test]
 fn a_table_has_the_columns_that_the_document_defines() {
     let grouping = Grouping::new(Grid::new(10, 0), vec!["r".into()]);
-    let grouping = Grouping { sums: true, selectors: vec![Selector::Max], ..grouping };
-    for (at, seed) in [None, Some(9)].into_iter().enumerate() {
+    let states = Grouping { deviations: true, areas: true, ..grouping.clone() };
+    let sums = Grouping { sums: true, selectors: vec![Selector::Max], ..grouping };
+    let all = [(&sums, None), (&sums, Some(9)), (&states, None)];
+    for (at, (grouping, seed)) in all.into_iter().enumerate() {
         let grouping = Grouping { only_digests: seed.is_some(), ..grouping.clone() };
         let evaluator = Evaluator::new(Selection::default().grouped(grouping)).unwrap();
         let mut reducer = Reducer::new(&evaluator.with_digest(seed)).unwrap();
@@ -128,4 +133,31 @@ fn the_answer_for_a_series_has_the_digest_and_the_rest_that_the_document_defines
     answer.encode(&mut bytes);
     assert_eq!(bytes, vectors("series-answer")[0].bytes);
     assert_eq!(SeriesAnswer::decode(&bytes.into()), Ok(answer));
+}
+
+#[test]
+fn a_pack_has_the_columns_that_the_document_defines() {
+    let evaluator = Evaluator::new(Selection::default()).unwrap();
+    let answer = |key: &'static str, times: Vec<i64>, values: Vec<i64>| {
+        let present = Presence::all(times.len());
+        let values = Values::Integer(values);
+        let columns = vec![Column { field: FieldId(3), name: "f".into(), present, values }];
+        let mut series = evaluator.begin(key.into()).unwrap();
+        series.push(Rows { versions: vec![Version(1); times.len()], times, columns });
+        series.finish().unwrap()
+    };
+    let answers = [answer("m,h=a", vec![1, 5], vec![-7, 3]), answer("m,h=b", vec![2], vec![1])];
+
+    let mut packer = Packer::new(usize::MAX);
+    let mut bytes = Vec::new();
+    for answer in answers.clone() {
+        packer.push(answer, &mut bytes, |_| ());
+    }
+    packer.flush(&mut bytes, |_| ());
+    assert_eq!(bytes, vectors("pack")[0].bytes);
+
+    let mut unpacked = Vec::new();
+    let decode = |answer: EncodedAnswer| unpacked.push(answer.decode().unwrap());
+    EncodedAnswer::parse_each(&bytes.into(), decode).unwrap();
+    assert_eq!(unpacked, answers);
 }

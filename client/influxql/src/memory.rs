@@ -316,7 +316,7 @@ impl Source for Memory {
     fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
         match self.pushes_down.then(|| self.tables(&query, grouping.clone())).flatten() {
             Some(tables) => items(Ok(tables)),
-            None => source::by_series(self, query, Some(grouping.grid)),
+            None => source::by_series(self, query, grouping.grid_by_series().cloned()),
         }
     }
 

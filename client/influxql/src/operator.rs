@@ -72,4 +72,4 @@ fn fitted(
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -51,7 +51,7 @@ pub trait Source: Send + Sync + 'static {
     /// The aggregates of a query by group and window, as [`reduce`](quorate_client::Client::reduce) gives them. By default
     /// they come by series.
     fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        by_series(self, query, Some(grouping.grid))
+        by_series(self, query, grouping.grid_by_series().cloned())
     }
 
     /// Names from the index of the series that a query selects, ascending and each once.

@@ -223,9 +223,13 @@ impl<R: PagedRequest> QuorumReader<R> {
     ) -> Result<Option<(Bytes, T)>, (usize, OwnerFailure)> {
         let heads = self.sources.iter().map(|pages| pages.entries().front());
         let Some(key) = heads.clone().flatten().map(R::key).min() else { return Ok(None) };
-        let entries: Vec<_> = heads.map(|head| head.filter(|entry| R::key(entry) == key)).collect();
-        let series = combine(&entries)
-            .map_err(|(source, error)| (source, self.sources[source].unreadable(error)))?;
+        let mut entries = heads.map(|head| head.filter(|entry| R::key(entry) == key));
+        let combined = match self.sources.len() {
+            1 => combine(&[entries.next().flatten()]),
+            _ => combine(&entries.collect::<Vec<_>>()),
+        };
+        let series =
+            combined.map_err(|(source, error)| (source, self.sources[source].unreadable(error)))?;
         // The key is a slice of a frame. Without a copy, a caller that keeps the key would keep the
         // whole frame in memory.
         let key = Bytes::copy_from_slice(key);

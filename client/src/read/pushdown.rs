@@ -276,6 +276,10 @@ impl PagedRequest for Select {
         }
     }
 
+    fn restrict_to(&mut self, minor: u16) {
+        self.selection.restrict_to(minor);
+    }
+
     fn is_complete(reply: &Selected) -> bool {
         reply.complete
     }
@@ -290,16 +294,24 @@ impl PagedRequest for Select {
         // range must be smaller than the requested one, or the read would never end.
         let shrinks =
             |rest: &Range<i64>| from <= rest.start && rest.end <= to && *rest != (from..to);
+        let wants_windows = matches!((output, grouping), (Output::Windows(_), None));
+        let matches_request = |answer: &EncodedAnswer| {
+            answer.has_windows == wants_windows && answer.rest.as_ref().is_none_or(shrinks)
+        };
+
         while let Some(entry) = piece(payload) {
-            let answer = EncodedAnswer::parse(&entry).map_err(|error| error.to_string())?;
-            if answer.has_windows != matches!((output, grouping), (Output::Windows(_), None))
-                || !answer.rest.as_ref().is_none_or(shrinks)
-            {
+            let known = entries.len();
+            EncodedAnswer::parse_each(&entry, |answer| entries.push_back(answer))
+                .map_err(|error| error.to_string())?;
+            if !entries.range(known..).all(matches_request) {
                 return Err("a response that does not match its request".to_owned());
             }
-            entries.push_back(answer);
         }
         Ok(())
+    }
+
+    fn surcharge(entry: &EncodedAnswer) -> usize {
+        entry.surcharge()
     }
 
     fn key(entry: &EncodedAnswer) -> &Bytes {

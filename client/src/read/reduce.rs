@@ -58,7 +58,8 @@ pub enum Reduced {
     /// Some windows of one series, which the owners could not reduce by group.
     Windows(SeriesWindows),
     /// The key of one series, and the rows that the query's selector (`Query::pick`) has kept in
-    /// one shard. A query with a selector gets this variant instead of `Windows`.
+    /// one shard. A query with a selector gets this variant instead of `Windows`. So does one that
+    /// asks for deviations or areas, with all its rows.
     Rows(Bytes, Rows),
 }
 
@@ -105,7 +106,11 @@ pub(crate) async fn reduce(
 
 /// The form of the answer for a series that the owners cannot reduce by group.
 fn output_by_series(query: &Query, grouping: &Grouping) -> Output {
-    if query.pick.is_some() { query.output() } else { Output::Windows(grouping.grid.clone()) }
+    match grouping.grid_by_series() {
+        _ if query.pick.is_some() => query.output(),
+        Some(grid) => Output::Windows(grid.clone()),
+        None => Output::Rows { newest_first: false, limit: 0 },
+    }
 }
 
 /// Starts to reduce all shards of a query together.

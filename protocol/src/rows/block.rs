@@ -44,20 +44,25 @@ pub(super) fn encode(rows: &Rows, out: &mut Vec<u8>) {
     if !rows.is_empty() {
         times::encode(out, &rows.times, &[rows.len() as i64], &mut Vec::new());
         encode_versions(out, &rows.versions);
-        put_varint(out, rows.columns.len() as u64);
-        let mut scratch = ColumnScratch::default();
-        for column in &rows.columns {
-            let head =
-                ColumnHeader { field: column.field, name: &column.name, present: &column.present };
-            if column.present.is_all() {
-                column::encode(out, &head, &column.values, &mut scratch);
-            } else {
-                column::encode(out, &head, &column::present_values(column), &mut scratch);
-            }
-        }
+        encode_columns(out, &rows.columns);
     }
     let checksum = crc32fast::hash(&out[start + 4..]);
     out[start..start + 4].copy_from_slice(&checksum.to_le_bytes());
+}
+
+/// Appends the number of columns, and each of them.
+pub(crate) fn encode_columns(out: &mut Vec<u8>, columns: &[Column]) {
+    put_varint(out, columns.len() as u64);
+    let mut scratch = ColumnScratch::default();
+    for column in columns {
+        let head =
+            ColumnHeader { field: column.field, name: &column.name, present: &column.present };
+        if column.present.is_all() {
+            column::encode(out, &head, &column.values, &mut scratch);
+        } else {
+            column::encode(out, &head, &column::present_values(column), &mut scratch);
+        }
+    }
 }
 
 fn encode_versions(out: &mut Vec<u8>, versions: &[Version]) {
@@ -117,6 +122,15 @@ fn decode_rows(reader: &mut Reader<'_>) -> Result<Rows, DecodeError> {
         return Err(DecodeError::Invalid("rows do not ascend by time and version"));
     }
 
+    let columns = decode_columns(reader, len)?;
+    Ok(Rows { times, versions, columns })
+}
+
+/// Reads the columns of `len` rows, as [`encode_columns`] writes them.
+pub(crate) fn decode_columns(
+    reader: &mut Reader<'_>,
+    len: usize,
+) -> Result<Vec<Column>, DecodeError> {
     let count = reader.count(10)?;
     if count == 0 {
         return Err(DecodeError::Invalid("a row block has no fields"));
@@ -135,7 +149,7 @@ fn decode_rows(reader: &mut Reader<'_>) -> Result<Rows, DecodeError> {
         columns.push(column);
     }
     column::check_no_empty_row(columns.iter().map(|column| &column.present), len)?;
-    Ok(Rows { times, versions, columns })
+    Ok(columns)
 }
 
 fn decode_versions(reader: &mut Reader<'_>, len: usize) -> Result<Vec<Version>, DecodeError> {

@@ -9,7 +9,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{Table, table::ONLY_DIGESTS};
+use super::{
+    Table,
+    pack::{PACKED_SERIES_BYTES, PackedRows, unpack},
+    table::ONLY_DIGESTS,
+};
 use crate::{
     aggregate::FieldWindows,
     batch::{
@@ -20,9 +24,10 @@ use crate::{
     rows::{BlockError, Rows},
 };
 
-const HAS_DIGEST: u8 = 1;
+pub(super) const HAS_DIGEST: u8 = 1;
 const HAS_REST: u8 = 2;
 const HAS_WINDOWS: u8 = 4;
+pub(super) const IS_PACK: u8 = 8;
 
 /// What a selection gives for one series.
 #[derive(Clone, Debug, PartialEq)]
@@ -112,20 +117,75 @@ pub struct EncodedAnswer {
     /// Whether the content is windows, and not rows.
     pub has_windows: bool,
     content: Bytes,
+    /// The rows, if they came in a pack. `content` is then empty.
+    packed: Option<PackedRows>,
+}
+
+/// Reads a series key.
+pub(super) fn series_key<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
+    let key = reader.bytes()?;
+    if !(1..=MAX_KEY_LEN).contains(&key.len()) {
+        return Err(DecodeError::Invalid("a key is empty or too long"));
+    }
+    Ok(key)
 }
 
 impl EncodedAnswer {
+    pub(super) const fn packed(key: Bytes, digest: Option<u64>, rows: PackedRows) -> Self {
+        let content = Bytes::new();
+        Self { key, digest, rest: None, has_windows: false, content, packed: Some(rows) }
+    }
+
+    /// The key of the last series that an entry covers.
+    ///
+    /// # Errors
+    /// The bytes break a rule of the format.
+    pub fn last_key(entry: &[u8]) -> Result<&[u8], DecodeError> {
+        series_key(&mut Reader::new(entry))
+    }
+
+    /// The bytes that an entry counts towards the size of a page, besides its own.
+    #[must_use]
+    pub fn surcharge_of(entry: &[u8]) -> usize {
+        let mut reader = Reader::new(entry);
+        let flags = series_key(&mut reader).and_then(|_| reader.u8());
+        if !flags.is_ok_and(|flags| flags & IS_PACK != 0) {
+            return 0;
+        }
+        reader.count(2).map_or(0, |earlier| (earlier + 1) * PACKED_SERIES_BYTES)
+    }
+
+    /// This answer's share of [`Self::surcharge_of`] its entry.
+    #[must_use]
+    pub const fn surcharge(&self) -> usize {
+        if self.packed.is_some() { PACKED_SERIES_BYTES } else { 0 }
+    }
+
+    /// Like [`Self::parse`], for an entry that may be a [pack](super::Packer) of many series. Calls
+    /// `each` with each answer.
+    ///
+    /// # Errors
+    /// The bytes break a rule of the format.
+    pub fn parse_each(entry: &Bytes, mut each: impl FnMut(Self)) -> Result<(), DecodeError> {
+        let mut reader = Reader::new(entry);
+        let key = series_key(&mut reader)?;
+        let flags = reader.u8()?;
+        if flags & !HAS_DIGEST == IS_PACK {
+            return unpack(entry, reader, key, flags & HAS_DIGEST != 0, each);
+        }
+
+        each(Self::parse(entry)?);
+        Ok(())
+    }
+
     /// Reads everything but the content. The result shares the memory of `bytes`.
     ///
     /// # Errors
     /// The bytes break a rule of the format.
     pub fn parse(bytes: &Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
-        let key = bytes.slice_ref(reader.bytes()?);
+        let key = bytes.slice_ref(series_key(&mut reader)?);
         let flags = reader.u8()?;
-        if !(1..=MAX_KEY_LEN).contains(&key.len()) {
-            return Err(DecodeError::Invalid("a key is empty or too long"));
-        }
         if flags & !(HAS_DIGEST | HAS_REST | HAS_WINDOWS) != 0 {
             return Err(DecodeError::Invalid("an answer has unknown flags"));
         }
@@ -136,7 +196,7 @@ impl EncodedAnswer {
             return Err(DecodeError::Invalid("the rest of an answer is empty"));
         }
         let content = bytes.slice_ref(reader.rest());
-        Ok(Self { key, digest, rest, has_windows: has(HAS_WINDOWS), content })
+        Ok(Self { key, digest, rest, has_windows: has(HAS_WINDOWS), content, packed: None })
     }
 
     /// Decodes the content.
@@ -144,7 +204,9 @@ impl EncodedAnswer {
     /// # Errors
     /// The content is damaged, or breaks a rule of the format.
     pub fn decode(&self) -> Result<SeriesAnswer, BlockError> {
-        let content = if self.has_windows {
+        let content = if let Some(rows) = &self.packed {
+            Content::Rows(rows.decode()?)
+        } else if self.has_windows {
             Content::Windows(self.windows()?)
         } else {
             Content::Rows(Rows::decode(&self.content)?)

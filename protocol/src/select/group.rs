@@ -10,6 +10,9 @@ use bytes::Bytes;
 
 use crate::point::key::{escape_tag, tags_of, unescaped_tag};
 
+/// The number of tags that few groupings exceed.
+const FEW_TAGS: usize = 8;
+
 const END: u8 = 0;
 /// The escape byte. [`END`] and this byte itself are written as `ESCAPE`, followed by their value
 /// plus 1.
@@ -26,9 +29,13 @@ pub fn key_of(values: &[Bytes]) -> Vec<u8> {
 }
 
 fn push(key: &mut Vec<u8>, value: &[u8]) {
-    for byte in value {
-        if *byte <= ESCAPE { key.extend([ESCAPE, byte + 1]) } else { key.push(*byte) }
+    let mut rest = value;
+    while let Some(at) = rest.iter().position(|byte| *byte <= ESCAPE) {
+        key.extend_from_slice(&rest[..at]);
+        key.extend([ESCAPE, rest[at] + 1]);
+        rest = &rest[at + 1..];
     }
+    key.extend_from_slice(rest);
     key.push(END);
 }
 
@@ -84,7 +91,14 @@ impl Grouper {
     /// The key of the group of the series with this canonical key. A tag that the series lacks has
     /// the empty value.
     pub fn of(&mut self, series: &[u8]) -> &[u8] {
-        let mut values = vec![&[][..]; self.tags.len()];
+        // This runs for each series, so the values of a usual grouping stay on the stack.
+        let mut few = [&[][..]; FEW_TAGS];
+        let mut many = Vec::new();
+        let values = few.get_mut(..self.tags.len()).unwrap_or_else(|| {
+            many.resize(self.tags.len(), &[][..]);
+            &mut many
+        });
+
         let mut tags = tags_of(series);
         let mut missing = self.tags.len();
         while missing > 0

@@ -139,7 +139,8 @@ impl Reducer {
         };
         self.series = (verdict != Some(false) && !self.has_declined).then_some(series);
         let is_extreme = |selector: &Selector| matches!(selector, Selector::Min | Selector::Max);
-        let needs_rows = self.grouping.has_times && self.grouping.selectors.iter().any(is_extreme);
+        let needs_times = self.grouping.has_times && self.grouping.selectors.iter().any(is_extreme);
+        let needs_rows = needs_times || self.grouping.grid_by_series().is_none();
         !filters && !needs_rows && self.end.is_none() && self.evaluator.seed.is_none()
     }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::{Grouping, Selector, group};
 use crate::{
-    aggregate::Sum,
+    aggregate::{Area, Deviations, Sum},
     batch::{DecodeError, codec::Reader},
     id::FieldId,
     point::Value,
@@ -21,6 +21,10 @@ use crate::{
 /// The selectors, in the order of their columns.
 pub(super) const SELECTORS: [Selector; 4] =
     [Selector::Min, Selector::Max, Selector::First, Selector::Last];
+
+/// The bits that announce the columns of deviations and of areas.
+pub(super) const DEVIATIONS_BIT: usize = 5;
+pub(super) const AREAS_BIT: usize = 6;
 
 /// The first byte of a table that has digests and no fields.
 pub(super) const ONLY_DIGESTS: u8 = 2;
@@ -52,10 +56,12 @@ pub struct FieldCells {
     /// The type of its values.
     pub kind: FieldType,
     counts: Vec<u64>,
-    /// The sum of each cell. This column and those in `selected` are empty unless they were
+    /// The sum of each cell. This column and the following ones are empty unless they were
     /// requested.
     sums: Vec<[u64; 2]>,
     selected: [Vec<[u64; 2]>; 4],
+    deviations: Vec<[u64; 5]>,
+    areas: Vec<[u64; 6]>,
 }
 
 impl FieldCells {
@@ -93,6 +99,19 @@ impl FieldCells {
         Some((time.cast_signed(), value))
     }
 
+    /// The squared deviations of a cell, if it has numbers and they were asked for.
+    #[must_use]
+    pub fn deviations(&self, cell: usize) -> Option<Deviations> {
+        let words = self.deviations.get(cell).filter(|_| self.count(cell) > 0)?;
+        Some(Deviations::from_words(self.count(cell), *words))
+    }
+
+    /// The area under the points of a cell, if it has numbers and areas were asked for.
+    #[must_use]
+    pub fn area(&self, cell: usize) -> Option<Area> {
+        self.areas.get(cell).filter(|_| self.count(cell) > 0).copied().map(Area::from_words)
+    }
+
     fn decode(reader: &mut Reader<'_>, cells: usize) -> Result<Self, DecodeError> {
         let field = FieldId(reader.u32()?);
         let kind = FieldType::from_u8(reader.u8()?)
@@ -100,26 +119,45 @@ impl FieldCells {
         let (columns, possible) = match kind {
             FieldType::String => (reader.u8()?, 0),
             FieldType::Boolean => (reader.u8()?, 0b1_1110),
-            _ => (reader.u8()?, 0b1_1111),
+            _ => (reader.u8()?, 0b111_1111),
         };
         if columns & !possible != 0 {
             return Err(DecodeError::Invalid("a field has a column that its type cannot have"));
         }
         let counts = column(cells, |_| reader.varint())?;
-        let mut pairs = |bit: usize| {
-            column(if columns >> bit & 1 == 1 { cells } else { 0 }, |cell| match counts[cell] {
-                0 => Ok([0; 2]),
-                _ => Ok([word(reader)?, word(reader)?]),
-            })
-        };
+        let has = |bit: usize| columns >> bit & 1 == 1;
+        let mut pairs = |bit: usize| words(reader, &counts, has(bit));
         let sums = pairs(0)?;
         let selected = [pairs(1)?, pairs(2)?, pairs(3)?, pairs(4)?];
+        let deviations = words(reader, &counts, has(DEVIATIONS_BIT))?;
+        let areas = words(reader, &counts, has(AREAS_BIT))?;
+
         let is_finite = |[_, bits]: &[u64; 2]| f64::from_bits(*bits).is_finite();
-        if kind == FieldType::Float && !selected.iter().flatten().all(is_finite) {
+        let has_finite_ends = |area: Area| area.first.1.is_finite() && area.last.1.is_finite();
+        if (kind == FieldType::Float && !selected.iter().flatten().all(is_finite))
+            || !areas.iter().copied().map(Area::from_words).all(has_finite_ends)
+        {
             return Err(DecodeError::Invalid("a float is not finite"));
         }
-        Ok(Self { field, kind, counts, sums, selected })
+        Ok(Self { field, kind, counts, sums, selected, deviations, areas })
     }
+}
+
+/// Reads a column with `N` words for each cell that has values. It is empty unless `is_present`.
+fn words<const N: usize>(
+    reader: &mut Reader<'_>,
+    counts: &[u64],
+    is_present: bool,
+) -> Result<Vec<[u64; N]>, DecodeError> {
+    column(if is_present { counts.len() } else { 0 }, |cell| {
+        let mut words = [0; N];
+        if counts[cell] > 0 {
+            for slot in &mut words {
+                *slot = word(reader)?;
+            }
+        }
+        Ok(words)
+    })
 }
 
 fn word(reader: &mut Reader<'_>) -> Result<u64, DecodeError> {
@@ -161,7 +199,11 @@ impl Table {
     #[must_use]
     pub fn bytes(&self) -> usize {
         let pairs = |field: &FieldCells| field.sums.len() + field.selected.iter().flatten().count();
-        let fields = self.fields.iter().map(|field| 8 * field.counts.len() + 16 * pairs(field));
+        let states =
+            |field: &FieldCells| size_of_val(&field.deviations[..]) + size_of_val(&field.areas[..]);
+        let of_field =
+            |field: &FieldCells| 8 * field.counts.len() + 16 * pairs(field) + states(field);
+        let fields = self.fields.iter().map(of_field);
         let keys = self.groups.iter().map(|group| size_of_val(group) + group.0.len());
         8 * (self.starts.len() + self.digests.len()) + fields.chain(keys).sum::<usize>()
     }
@@ -173,8 +215,10 @@ impl Table {
         let has_columns = |field: &FieldCells| {
             let is_number = !matches!(field.kind, FieldType::String | FieldType::Boolean);
             let has = |selector: &Selector| !field.selected[*selector as usize].is_empty();
-            (!grouping.sums || !is_number || !field.sums.is_empty())
-                && grouping.selectors.iter().all(has)
+            let lacks_numbers = (grouping.sums && field.sums.is_empty())
+                || (grouping.deviations && field.deviations.is_empty())
+                || (grouping.areas && field.areas.is_empty());
+            !(is_number && lacks_numbers) && grouping.selectors.iter().all(has)
         };
         let has_tags = |key: &Bytes| group::parts(key).count() == grouping.tags.len();
         self.fields.iter().all(has_columns) && self.groups.iter().all(|(key, _)| has_tags(key))

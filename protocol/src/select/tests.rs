@@ -16,6 +16,7 @@ use crate::{
 
 mod bundles;
 mod grid;
+mod packs;
 mod tables;
 mod uneven;
 

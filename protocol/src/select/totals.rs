@@ -1,6 +1,6 @@
-//! Accumulates the counts, sums, minima, maxima, first and last values of one field, for a query
-//! that groups by tags and time. Each aggregate is a flat column with one entry per *cell*, which
-//! is one time window of one group of series.
+//! Accumulates the counts, sums, minima, maxima, first and last values, deviations and areas of one
+//! field, for a query that groups by tags and time. Each aggregate is a flat column with one entry
+//! per *cell*, which is one time window of one group of series.
 //!
 //! Invariants: sums of integers are exact, and sums of floats carry their rounding error along. The
 //! minimum, maximum, first and last value do not depend on the order in which values are added. A
@@ -8,9 +8,13 @@
 
 use std::array::from_fn;
 
-use super::{Grouping, Selector, cells::CellRowRun, table::SELECTORS};
+use super::{
+    Grouping, Selector,
+    cells::CellRowRun,
+    table::{AREAS_BIT, DEVIATIONS_BIT, SELECTORS},
+};
 use crate::{
-    aggregate::{Partial, Sum, two_sum},
+    aggregate::{Area, Deviations, Partial, Sum, two_sum},
     batch::{Column, Values, codec::put_varint},
     id::FieldId,
     point::Value,
@@ -35,11 +39,14 @@ pub(super) struct TotalsByCell {
     floats: Option<Vec<(f64, f64)>>,
     integers: Option<Vec<i128>>,
     scores: Vec<(Selector, Vec<SelectorScore>)>,
+    deviations: Option<Vec<Deviations>>,
+    areas: Option<Vec<Option<Area>>>,
 }
 
 impl TotalsByCell {
     pub(super) fn new(field: FieldId, kind: FieldType, grouping: &Grouping) -> Self {
         let is_whole = matches!(kind, FieldType::Integer | FieldType::Unsigned);
+        let is_number = is_whole || kind == FieldType::Float;
         let selectors =
             SELECTORS.into_iter().filter(|selector| grouping.selectors.contains(selector));
         Self {
@@ -48,12 +55,16 @@ impl TotalsByCell {
             floats: (grouping.sums && kind == FieldType::Float).then(Vec::new),
             integers: (grouping.sums && is_whole).then(Vec::new),
             scores: selectors.map(|selector| (selector, Vec::new())).collect(),
+            deviations: (grouping.deviations && is_number).then(Vec::new),
+            areas: (grouping.areas && is_number).then(Vec::new),
         }
     }
 
     /// The bytes that each cell takes in all columns together.
     pub(super) const fn width(&self) -> usize {
         8 + 16 * (self.has_sums() as usize + self.scores.len())
+            + self.deviations.is_some() as usize * size_of::<Deviations>()
+            + self.areas.is_some() as usize * size_of::<Option<Area>>()
     }
 
     const fn has_sums(&self) -> bool {
@@ -71,6 +82,12 @@ impl TotalsByCell {
         }
         for (_, scores) in &mut self.scores {
             scores.resize(cells, (0, 0));
+        }
+        if let Some(deviations) = &mut self.deviations {
+            deviations.resize(cells, Deviations::default());
+        }
+        if let Some(areas) = &mut self.areas {
+            areas.resize(cells, None);
         }
     }
 
@@ -94,6 +111,29 @@ impl TotalsByCell {
             let is_present = |row: &usize| column.present.get(*row);
             let runs = runs.iter().map(|(cell, rows)| (*cell, rows.clone().filter(is_present)));
             self.add_rows(times, &column.values, runs);
+        }
+        self.add_states(times, column, runs);
+    }
+
+    /// Adds the present values of a column to the deviations and the areas. Each run is reduced by
+    /// itself first, so that [`Self::merge`] can give the same bits.
+    fn add_states(&mut self, times: &[i64], column: &Column, runs: &[CellRowRun]) {
+        if let Some(deviations) = &mut self.deviations {
+            for (cell, rows) in runs {
+                let mut run = Deviations::default();
+                for present in column.present.runs_in(rows.clone()) {
+                    run.merge(&Deviations::of(&column.values, present));
+                }
+                deviations[*cell].merge(&run);
+            }
+        }
+
+        if let Some(areas) = &mut self.areas {
+            for (cell, rows) in runs {
+                let present = column.present.runs_in(rows.clone());
+                let lines = present.map(|present| Area::of(times, &column.values, present));
+                areas[*cell] = join_areas(areas[*cell], lines.fold(None, join_areas));
+            }
         }
     }
 
@@ -178,6 +218,12 @@ impl TotalsByCell {
         for ((_, ours), (_, theirs)) in self.scores.iter_mut().zip(&other.scores) {
             each(ours, theirs, runs, Ord::max);
         }
+        if let (Some(ours), Some(theirs)) = (&mut self.deviations, &other.deviations) {
+            runs.iter().zip(theirs).for_each(|((cell, _), more)| ours[*cell].merge(more));
+        }
+        if let (Some(ours), Some(theirs)) = (&mut self.areas, &other.areas) {
+            each(ours, theirs, runs, join_areas);
+        }
     }
 
     /// The memory of the columns.
@@ -187,7 +233,7 @@ impl TotalsByCell {
     }
 
     /// Adds a precomputed aggregate to a cell. A `Partial` has no times for its minimum and
-    /// maximum, so its first time is used for them.
+    /// maximum, so its first time is used for them. It has no deviations and no area.
     pub(super) fn add_summary(&mut self, cell: usize, partial: &Partial) {
         self.counts[cell] += partial.count;
         match (partial.sum, &mut self.floats, &mut self.integers) {
@@ -220,7 +266,9 @@ impl TotalsByCell {
         let (field, kind) = self.id;
         out.extend_from_slice(&field.0.to_le_bytes());
         let selectors = self.scores.iter().map(|(selector, _)| 2 << *selector as u8);
-        out.extend([kind as u8, selectors.sum::<u8>() | u8::from(self.has_sums())]);
+        let states = u8::from(self.deviations.is_some()) << DEVIATIONS_BIT
+            | u8::from(self.areas.is_some()) << AREAS_BIT;
+        out.extend([kind as u8, selectors.sum::<u8>() | u8::from(self.has_sums()) | states]);
         cells.clone().for_each(|cell| put_varint(out, self.counts[cell]));
 
         let filled = cells.filter(|cell| self.counts[*cell] > 0);
@@ -254,6 +302,22 @@ impl TotalsByCell {
                 put(lateness ^ SIGN_BIT, bits);
             }
         }
+
+        if let Some(deviations) = &self.deviations {
+            let words = filled.clone().flat_map(|cell| deviations[cell].to_words());
+            words.for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
+        }
+        if let Some(areas) = &self.areas {
+            let words = filled.flat_map(|cell| areas[cell].unwrap_or(Area::INTERLEAVED).to_words());
+            words.for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
+        }
+    }
+}
+
+fn join_areas(one: Option<Area>, other: Option<Area>) -> Option<Area> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(one.joined(other)),
+        _ => one.or(other),
     }
 }
 

@@ -6,7 +6,8 @@
 //! public [`Output`](super::Output) cannot gain a `Groups` variant, because that would break
 //! programs that match on all of its variants.
 //!
-//! Invariant: a selection without a grouping has no byte for one.
+//! Invariant: a selection without a grouping has no byte for one. A grouping with deviations or
+//! areas is a variant of its own, so that a node which does not know them cannot misread it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,7 @@ enum Output {
     Windows(Grid),
     Versions { newest_first: bool, limit: u64 },
     Groups(Box<Grouping>),
+    GroupsWithStates { grouping: Box<Grouping>, deviations: bool, areas: bool },
 }
 
 impl From<super::Selection> for Selection {
@@ -39,6 +41,10 @@ impl From<super::Selection> for Selection {
         let super::Selection { measurement, series, condition, fields, from, to, output, grouping } =
             selection;
         let output = match (grouping, output) {
+            (Some(grouping), _) if grouping.deviations || grouping.areas => {
+                let Grouping { deviations, areas, .. } = *grouping;
+                Output::GroupsWithStates { grouping, deviations, areas }
+            }
             (Some(grouping), _) => Output::Groups(grouping),
             (None, Public::Rows { newest_first, limit }) => Output::Rows { newest_first, limit },
             (None, Public::Picked(pick)) => Output::Picked(pick),
@@ -63,6 +69,11 @@ impl From<Selection> for super::Selection {
                 (Public::Versions { newest_first, limit }, None)
             }
             Output::Groups(grouping) => (Public::Windows(grouping.grid.clone()), Some(grouping)),
+            Output::GroupsWithStates { mut grouping, deviations, areas } => {
+                grouping.deviations = deviations;
+                grouping.areas = areas;
+                (Public::Windows(grouping.grid.clone()), Some(grouping))
+            }
         };
         Self { measurement, series, condition, fields, from, to, output, grouping }
     }

@@ -196,6 +196,7 @@ pub fn rows() -> Target {
                 "field-windows-bad",
                 "series-answer",
                 "table",
+                "pack",
             ])
         },
         read: |input| {
@@ -216,6 +217,9 @@ pub fn rows() -> Target {
                 if let Ok(Some(table)) = entry.and_then(|entry| entry.table()) {
                     assert_eq!(table.differences(&table).is_empty(), table.has_digests());
                 }
+
+                let entry = Bytes::copy_from_slice(input);
+                let _ = EncodedAnswer::parse_each(&entry, |answer| drop(answer.decode()));
 
                 if let Ok(answer) = SeriesAnswer::decode(&Bytes::copy_from_slice(input)) {
                     let mut bytes = Vec::new();

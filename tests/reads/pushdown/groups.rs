@@ -20,7 +20,7 @@ use quorate_influxql::{
     Bound, Context, Engine, Error, Limits, parse_commands,
     source::{Items, Source},
 };
-use quorate_protocol::{id::NodeId, map::Wish};
+use quorate_protocol::{hello::OLDEST_MINOR, id::NodeId, map::Wish};
 use quorate_tests::harness::{
     cluster::Cluster,
     dice::Dice,
@@ -230,6 +230,84 @@ fn tables_give_the_same_answers_while_replicas_differ_and_die() {
             join(check(&world.client, SMALL, &answers), crash).await;
         });
     }
+}
+
+/// A random statement that needs deviations, areas or the best row of each series, and the same
+/// with a condition that keeps all rows. Nodes cannot test it, so they then send the rows.
+fn statement_of_states(dice: &Dice) -> [String; 2] {
+    let one = |all: &[&'static str]| dice.one(all).unwrap();
+    let calls = one(&[
+        "stddev(x)",
+        "stddev(n), mean(n), max(x)",
+        "integral(x)",
+        "integral(n, 1h), integral(x)",
+        "top(n, host, 3)",
+        "bottom(x, rack, 2), n",
+    ]);
+    let condition = one(&["", "", " AND n > 0", " AND host != 'h1'"]);
+    let from = EPOCH - (100 + dice.below(200).cast_signed()) * HOUR;
+    let windows = one(&["", "", "time(1d, 3h), "]);
+    let tags = one(&["none", "rack", "host", "rack, host"]);
+    let order = one(&["ASC", "ASC", "DESC"]);
+    ["", " AND (abs(n) >= 0 OR abs(x) >= 0)"].map(|filter| {
+        format!(
+            "SELECT {calls} FROM cpu WHERE time >= {from}{condition}{filter} \
+             GROUP BY {windows}{tags} ORDER BY time {order}"
+        )
+    })
+}
+
+#[test]
+fn states_give_the_answers_of_rows_while_replicas_differ() {
+    for seed in 0..soak(1) as u64 {
+        in_world(6_330 + seed, async |world| {
+            let of_rows = async |world: &World| {
+                let asked = Asked::new(&world.client, None);
+                let mut all = Vec::new();
+                for [text, filtered] in (0..12).map(|_| statement_of_states(&world.dice)) {
+                    all.push((text, asked.lines(&filtered, Limits::default()).await.unwrap()));
+                }
+                all
+            };
+
+            world.fill().await;
+            let sent = check(&world.client, AMPLE, &of_rows(world).await).await;
+            assert!(sent.tables > 0 && sent.series == 0, "{sent:?}");
+
+            world.diverge().await;
+            let answers = of_rows(world).await;
+            for bytes in [AMPLE, SMALL] {
+                let sent = check(&world.client, bytes, &answers).await;
+                assert!(sent.tables > 0 && sent.series > 0, "{sent:?}");
+            }
+        });
+    }
+}
+
+#[test]
+fn older_nodes_send_rows_instead_of_states() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 6_331).await;
+        cluster.stop(NodeId(1)).await;
+        cluster.set_minor(NodeId(1), OLDEST_MINOR);
+        cluster.restart(NodeId(1)).await;
+        let client = cluster.client().await;
+        create_database(&client, "metrics", 1).await;
+
+        // The points lie in so many shards that the first pages are gathered.
+        let second = |index: i64| EPOCH / 1_000_000_000 - index * 40_000;
+        let line = |index| format!("cpu,host=h{} n={}i {}\n", index % 3, index % 7, second(index));
+        let policy = client.map().databases[0].policies[0].name.clone();
+        put(&client, &policy, &(0..90).map(line).collect::<String>()).await.unwrap();
+
+        for times in [String::new(), format!("WHERE time > {}s", second(9))] {
+            let text = format!("SELECT stddev(n), integral(n) FROM cpu {times} GROUP BY host");
+            let lines = Asked::new(&client, None).lines(&text, Limits::default()).await.unwrap();
+            let sent = check(&client, AMPLE, &[(text, lines)]).await;
+            assert!(sent.tables == 0 && sent.series > 0, "{sent:?}");
+        }
+        cluster.finish().await;
+    });
 }
 
 /// A point of one of 40 hosts in four racks, in one of the 60 minutes after [`EPOCH`].

@@ -53,6 +53,8 @@ pub(super) struct GroupCollector {
     work: Arc<PerGroupWork>,
     /// Whether the nodes pre-aggregate the input.
     has_cells: bool,
+    /// Whether a group has areas whose points interleave.
+    is_interleaved: bool,
     groups: BTreeMap<EncodedGroupKey, Box<GroupBuffer>>,
     /// The group whose rows are currently being returned.
     output: Option<(GroupTagValues, GroupOutput)>,
@@ -109,6 +111,7 @@ impl GroupCollector {
         Self {
             work,
             has_cells: false,
+            is_interleaved: false,
             groups,
             output: None,
             reservation,
@@ -120,7 +123,9 @@ impl GroupCollector {
     pub(super) fn for_scan(scan: &ScanNode, execution: &Arc<QueryExecution>) -> Self {
         let mut collector = Self::new(scan.work.clone(), execution);
         collector.reservation.can_repeat = true;
-        collector.has_cells = (scan.partials.is_some() || scan.query.pick.is_some())
+        let is_reduced =
+            scan.partials.is_some() || scan.query.pick.is_some() || scan.grouping.is_some();
+        collector.has_cells = is_reduced
             && matches!(&scan.work, PerGroupWork::Reduce { beside, .. } if beside.is_empty());
         collector
     }
@@ -134,7 +139,28 @@ impl GroupCollector {
         self.reservation.held.bytes()
     }
 
+    /// Whether the series of an integral overlap in time. A false result is final only after
+    /// [`Self::sort_areas`].
+    pub(super) const fn is_interleaved(&self) -> bool {
+        self.is_interleaved
+    }
+
+    /// Sorts the areas of each group, which shows whether they overlap.
+    pub(super) async fn sort_areas(&mut self) {
+        if !self.work.merges_areas() {
+            return;
+        }
+        for group in self.groups.values_mut() {
+            if let GroupContent::Cells(cells) = &mut group.content {
+                cells.merge();
+                self.is_interleaved |= cells.is_interleaved();
+            }
+            self.reservation.execution.budget.pause().await;
+        }
+    }
+
     pub(super) fn clear(&mut self) {
+        self.is_interleaved = false;
         self.groups = BTreeMap::new();
         self.output = None;
         self.reservation.bytes = 0;
@@ -186,13 +212,16 @@ impl GroupCollector {
             let reservation = &mut self.reservation;
             let work = &*self.work;
 
-            // Always copy the key, because a needless copy costs less than a second search for a
-            // new key.
-            let state = self.groups.entry(key.into()).or_insert_with(|| {
-                let state = GroupBuffer::new(work, self.has_cells);
-                reservation.bytes += GROUP_BYTES + group::bytes_of(key) + state.bytes;
-                Box::new(state)
-            });
+            // Groups often arrive in order, with a piece from each shard. Otherwise always copy the
+            // key, because a needless copy costs less than a second search for a new key.
+            let state = match self.groups.last_entry() {
+                Some(last) if **last.key() == *key => last.into_mut(),
+                _ => self.groups.entry(key.into()).or_insert_with(|| {
+                    let state = GroupBuffer::new(work, self.has_cells);
+                    reservation.bytes += GROUP_BYTES + group::bytes_of(key) + state.bytes;
+                    Box::new(state)
+                }),
+            };
 
             let is_divisible = when_full != WhenFull::Grow;
             let group = &mut state.bytes;
@@ -213,7 +242,11 @@ impl GroupCollector {
                     PerGroupWork::Reduce { reductions, grid, .. },
                     GroupContent::Cells(cells),
                     input,
-                ) => room.merge(cells, reductions, grid.as_deref(), input).await?,
+                ) => {
+                    let fits = room.merge(cells, reductions, grid.as_deref(), input).await?;
+                    self.is_interleaved |= cells.is_interleaved();
+                    fits
+                }
                 _ => true,
             };
 
@@ -256,12 +289,14 @@ impl GroupCollector {
         Ok(Some(GroupPiece { ends_group, ..piece }))
     }
 
-    /// Removes the next aggregated groups and returns them in one piece, as long as they are small
-    /// and may share it. If each group has one row, building a piece for each would be most of the
-    /// query's work.
+    /// Removes the next groups and returns them in one piece, as long as they are small and may
+    /// share it. If each group has few rows, building a piece for each would be most of the query's
+    /// work.
     fn pop_many(&mut self, sharing: &PieceSharingRules) -> Result<Option<GroupPiece>, Error> {
         let CollectorReservation { execution, bytes, held, .. } = &mut self.reservation;
-        let PerGroupWork::Reduce { .. } = &*self.work else { return Ok(None) };
+        if matches!(&*self.work, PerGroupWork::Sort { keep: Some(_) }) {
+            return Ok(None);
+        }
 
         let mut frames = Vec::new();
         let mut later = LaterSeries::default();
@@ -279,11 +314,16 @@ impl GroupCollector {
         while let Some(entry) = self.groups.first_entry() {
             let size = GROUP_BYTES + group::bytes_of(entry.key()) + entry.get().bytes;
             let Some(left) = room.checked_sub(size) else { break };
+            let start = frames.first().map_or(0, RowFrame::len);
+            if let GroupContent::Rows(rows) = &entry.get().content
+                && !sharing.takes_rows(frames.first(), rows)
+            {
+                break;
+            }
+
             let (key, state) = entry.remove_entry();
             room = left;
             *bytes -= size;
-
-            let start = frames.first().map_or(0, RowFrame::len);
             state.content.finish_onto(&mut frames, &self.work, None)?;
             // A group that may not share the piece ends it, and becomes the next output by itself.
             if !sharing.allows(&frames, start) {
@@ -462,8 +502,14 @@ impl GroupAppender<'_> {
         input: &CollectorInput<'_>,
     ) -> Result<bool, Error> {
         if *self.steps == 0 {
-            let more = reductions.iter().map(|reduction| input.add_to(None, reduction, grid)).sum();
-            if !self.all.try_reserve(cells.growth(more), self.is_divisible).await? {
+            let mut more = 0;
+            let mut boxed_bytes = 0;
+            for reduction in reductions {
+                let count = input.add_to(None, reduction, grid);
+                more += count;
+                boxed_bytes += count * PartialCells::boxed_bytes(reduction.aggregate);
+            }
+            if !self.all.try_reserve(cells.growth(more) + boxed_bytes, self.is_divisible).await? {
                 return Ok(false);
             }
 
@@ -519,16 +565,12 @@ impl CollectorInput<'_> {
         match self {
             Self::Rows(frame) => {
                 let Some(column) = frame.columns.get(reduction.column) else { return 0 };
+                let whole = Grid::WHOLE;
+                let grid = grid.unwrap_or(&whole);
                 if let Some((cells, number)) = target {
-                    let whole = Grid::WHOLE;
-                    cells.add_rows(
-                        (number, reduction),
-                        grid.unwrap_or(&whole),
-                        &frame.times,
-                        column,
-                    );
+                    cells.add_rows((number, reduction), grid, &frame.times, column);
                 }
-                column.present.count()
+                PartialCells::cells_of_rows(grid, &frame.times, column)
             }
             Self::Partials(slots, fields) => {
                 let at = id(slots)
@@ -598,6 +640,10 @@ impl GroupContent {
             (_, content) => {
                 let mut frames = Vec::new();
                 content.finish_onto(&mut frames, work, Some(budget))?;
+                if work.merges_areas() {
+                    // The place of the rows stays empty, as `BranchOutput::Points` expects.
+                    frames.insert(0, RowFrame::default());
+                }
                 let order =
                     if descending { OutputRowOrder::Backward } else { OutputRowOrder::Forward };
                 Ok(GroupOutput::new(frames, order, None))
@@ -605,15 +651,23 @@ impl GroupContent {
         }
     }
 
-    /// Appends the result of each reduction to its frame. If a budget is given, this stops once the
-    /// budget's query has ended.
+    /// Appends the result of each reduction to its frame, or the rows to the only frame, by
+    /// ascending time. If a budget is given, this stops once the budget's query has ended.
     fn finish_onto(
         self,
         frames: &mut Vec<RowFrame>,
         work: &PerGroupWork,
         budget: Option<&Budget>,
     ) -> Result<(), Error> {
-        let PerGroupWork::Reduce { reductions, grid, .. } = work else { return Ok(()) };
+        let PerGroupWork::Reduce { reductions, grid, .. } = work else {
+            if let Self::Rows(rows) = self {
+                frames.resize_with(1, RowFrame::default);
+                let sorted = rows.order(false).map(|order| rows.take(&order));
+                frames[0].append(sorted.unwrap_or(rows));
+            }
+            return Ok(());
+        };
+
         frames.resize_with(reductions.len(), RowFrame::default);
         match self {
             Self::Rows(_) => {}

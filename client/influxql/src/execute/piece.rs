@@ -136,9 +136,20 @@ pub(super) struct PieceSharingRules {
     pub(super) replaces_nulls: bool,
     /// Whether the groups will be zipped with those of other branches, which needs their keys.
     pub(super) is_zipped: bool,
+    /// The most raw rows in a piece.
+    pub(super) most_rows: usize,
 }
 
 impl PieceSharingRules {
+    /// Whether the raw rows of a group may follow those that a piece has so far. Their columns must
+    /// have the same types, because appending would convert them.
+    pub(super) fn takes_rows(&self, known: Option<&RowFrame>, rows: &RowFrame) -> bool {
+        let Some(known) = known else { return rows.len() <= self.most_rows };
+        let mut columns = known.columns.iter().zip(&rows.columns);
+        known.len() + rows.len() <= self.most_rows
+            && columns.all(|(known, more)| known.kind() == more.kind())
+    }
+
     /// Whether a group may share a piece. Its rows are those from `start` on.
     pub(super) fn allows(&self, frames: &[RowFrame], start: usize) -> bool {
         let times = frames.first().and_then(|frame| frame.times.get(start..)).unwrap_or_default();

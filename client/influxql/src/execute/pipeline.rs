@@ -199,7 +199,13 @@ impl StepState {
         position: FramePosition,
     ) -> Result<RowFrame, ArithmeticOverflow> {
         let ColumnReduction { aggregate, kind, stamp, .. } = reduction;
-        self.rows.append(frame.without_empty_rows(1));
+        let mut frame = frame.without_empty_rows(1);
+        if !self.rows.is_empty() && !frame.is_empty() {
+            // A scan may turn from areas to rows within a group, and rows have fewer columns.
+            let width = self.rows.columns.len();
+            frame.columns.resize(width, Column::nulls(FieldType::Float, frame.len()));
+        }
+        self.rows.append(frame);
         if position.descending {
             if !position.is_last {
                 return Ok(RowFrame::default());
@@ -212,8 +218,8 @@ impl StepState {
             .aggregator
             .take()
             .unwrap_or_else(|| GroupAggregator::new(aggregate, kind, grid.clone(), 0));
-        for column in &rows.columns {
-            aggregator.push(&rows.times, column, &[]);
+        if let Some((column, beside)) = rows.columns.split_first() {
+            aggregator.push(&rows.times, column, &beside.iter().collect::<Vec<_>>());
         }
 
         if !position.is_last {

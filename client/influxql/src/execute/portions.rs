@@ -42,6 +42,7 @@ pub(super) struct OverflowExtent {
 }
 
 /// The groups and times to read next.
+#[derive(Clone)]
 pub(super) struct ScanPortion {
     /// The number of groups.
     count: usize,
@@ -55,6 +56,11 @@ pub(super) struct ScanPortion {
 }
 
 impl ScanPortion {
+    /// As [`RemainingPortions::refine`].
+    pub(super) fn refine(&mut self, grid: &Grid) {
+        self.split_grid = (grid.every() > 0).then(|| grid.clone());
+    }
+
     /// Whether a smaller portion would leave out some of the rows read so far, which lie between
     /// `earliest` and `latest`.
     pub(super) fn is_divisible(&self, earliest: i64, latest: i64) -> bool {
@@ -105,6 +111,14 @@ impl RemainingPortions {
         descending: bool,
     ) -> Self {
         Self { listing, max_groups: MAX_GROUPS, times, grid, descending, cut: None }
+    }
+
+    /// Lets the remaining times be split at the boundaries of a finer grid.
+    pub(super) fn refine(&mut self, grid: Grid) {
+        self.grid = grid;
+        if let Some(cut) = &mut self.cut {
+            cut.is_shortest = false;
+        }
     }
 
     /// The portion to read now, or `None` at the end.

@@ -441,14 +441,26 @@ impl ScanOperator {
         &mut self,
         portion: Option<&ScanPortion>,
     ) -> Result<Option<(OverflowExtent, Bytes)>, Error> {
+        let mut portion = portion.cloned();
         loop {
-            match self.try_read(portion).await? {
+            match self.try_read(portion.as_ref()).await? {
                 ScanAttemptEnd::Done(overflow) => return Ok(overflow),
-                ScanAttemptEnd::NewTag => self.leave_out_new_tags(),
-                ScanAttemptEnd::OtherField => {
-                    self.scan.filter_rows();
-                    self.collector = GroupCollector::for_scan(&self.scan, &self.execution);
+                ScanAttemptEnd::NewTag => {
+                    self.leave_out_new_tags();
+                    continue;
                 }
+                ScanAttemptEnd::OtherField => self.scan.filter_rows(),
+                ScanAttemptEnd::NeedsRows => self.scan.read_all_rows(),
+            }
+
+            // Rows can be cut at any time, whereas areas could be cut only between windows.
+            self.collector = GroupCollector::for_scan(&self.scan, &self.execution);
+            let windows = self.scan.work.windows();
+            if let Some(portion) = &mut portion {
+                portion.refine(&windows);
+            }
+            if let Some(portions) = &mut self.portions {
+                portions.refine(windows);
             }
         }
     }
@@ -488,6 +500,8 @@ impl ScanOperator {
         let kept = Arc::new(AtomicUsize::new(0));
         let mut items = self.items(portion, Arc::clone(&kept));
         let expected = self.scan.expected_fields();
+        let takes_partials =
+            self.scan.grouping.as_ref().is_none_or(|grouping| grouping.grid_by_series().is_some());
 
         let Self { execution, scan, grouper, collector, .. } = self;
         collector.clear();
@@ -566,6 +580,7 @@ impl ScanOperator {
                         .add(key, CollectorInput::Rows(frame), seen.when_full(first, last))
                         .await?
                 }
+                Reduced::Windows(_) if !takes_partials => return Ok(ScanAttemptEnd::NeedsRows),
                 Reduced::Windows(mut windows) => {
                     let Some((first, last)) = starts(&windows).filter(|_| is_wanted) else {
                         continue;
@@ -575,6 +590,9 @@ impl ScanOperator {
                 }
             };
 
+            if collector.is_interleaved() {
+                return Ok(ScanAttemptEnd::NeedsRows);
+            }
             if !fits {
                 let ScanProgress { earliest, latest, .. } = seen;
                 let seen = OverflowExtent { groups: collector.groups(), earliest, latest };
@@ -584,6 +602,10 @@ impl ScanOperator {
         }
 
         drop(items);
+        collector.sort_areas().await;
+        if collector.is_interleaved() {
+            return Ok(ScanAttemptEnd::NeedsRows);
+        }
         if is_outdated || (has_tables && self.lists_new_tag().await?) {
             return Ok(ScanAttemptEnd::NewTag);
         }
@@ -610,6 +632,9 @@ enum ScanAttemptEnd {
     NewTag,
     /// The nodes have counted or reduced a field that the scan does not want.
     OtherField,
+    /// The source's aggregates cannot give the answer, as when the series of an integral overlap in
+    /// time.
+    NeedsRows,
 }
 
 fn has_only_fields(item: &Reduced, fields: &BTreeSet<FieldId>) -> bool {

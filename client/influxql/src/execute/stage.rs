@@ -123,9 +123,16 @@ impl StageOperator {
         let may_share = may_share && !execution.descending && !reads_tags && !repeats;
         let zip = GroupZipper::new(&stage).filter(|_| may_share);
         let replaces_nulls = matches!(stage.fill, FillStrategy::Previous | FillStrategy::Value(_));
+        let width_of_rows = stage.pipelines.iter().map(|pipeline| pipeline.kinds.len()).sum();
+        let most_rows = execution.rows_at_once(stage.columns.len().max(width).max(width_of_rows));
         let sharing = match zip {
-            Some(_) => Some(PieceSharingRules { fill_step: None, replaces_nulls, is_zipped: true }),
-            None => sharing(&stage, replaces_nulls).filter(|_| may_share),
+            Some(_) => Some(PieceSharingRules {
+                fill_step: None,
+                replaces_nulls,
+                is_zipped: true,
+                most_rows,
+            }),
+            None => sharing(&stage, replaces_nulls, most_rows).filter(|_| may_share),
         };
 
         let SelectStage {
@@ -389,7 +396,11 @@ pub(super) fn start(
 
 /// Returns the conditions under which the stage passes a group on unchanged, or `None` if it never
 /// does.
-fn sharing(stage: &SelectStage, replaces_nulls: bool) -> Option<PieceSharingRules> {
+fn sharing(
+    stage: &SelectStage,
+    replaces_nulls: bool,
+    most_rows: usize,
+) -> Option<PieceSharingRules> {
     let SelectStage { branches, pipelines, rows, series, .. } = stage;
     let mut fill_step = None;
     for (number, pipeline) in pipelines.iter().enumerate() {
@@ -406,6 +417,7 @@ fn sharing(stage: &SelectStage, replaces_nulls: bool) -> Option<PieceSharingRule
         fill_step: fill_step.cloned(),
         replaces_nulls,
         is_zipped: false,
+        most_rows,
     })
 }
 
@@ -427,6 +439,10 @@ pub(super) fn take_output(frames: &mut [RowFrame], output: BranchOutput) -> RowF
     let found = match output {
         BranchOutput::Frame(number) => frames.get_mut(number).map(std::mem::take),
         BranchOutput::Column(number) => frames.first().and_then(|rows| columns(rows, &[number])),
+        BranchOutput::Points(number) => match frames {
+            [rows] => columns(rows, &[number]),
+            _ => frames.get(1 + number).cloned(),
+        },
         BranchOutput::Timed(number, points) => {
             frames.first().and_then(|rows| columns(rows, &[number, points]))
         }

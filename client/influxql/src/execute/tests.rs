@@ -28,6 +28,7 @@ mod seeds;
 mod shared_chunks;
 mod shared_names;
 mod shortcuts;
+mod states;
 mod units;
 mod window_limit;
 

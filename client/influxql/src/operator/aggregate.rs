@@ -138,6 +138,13 @@ impl AggregateFunction {
         matches!(self, Count | Sum | Mean | Min | Max | First | Last | Spread)
     }
 
+    /// Whether [`PartialCells`] can merge the function's state from the cells of tables. Without
+    /// tables, such a function needs rows unless it [takes partials](Self::takes_partials).
+    #[must_use]
+    pub(crate) const fn takes_tables(self) -> bool {
+        self.takes_partials() || matches!(self, Self::Stddev | Self::Integral { .. })
+    }
+
     /// Returns the selectors whose values are enough to compute the function for a window. The list
     /// is empty if the function needs something else.
     #[must_use]

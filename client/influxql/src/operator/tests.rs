@@ -13,7 +13,7 @@ mod expressions;
 mod frames;
 mod sequences;
 
-fn seeded() -> Config {
+pub(crate) fn seeded() -> Config {
     let cases = if std::env::var_os("QUORATE_SOAK").is_some() { 20_000 } else { 100 };
     Config { cases, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() }
 }

@@ -246,6 +246,7 @@ impl SelectPlan {
 
         let mut arguments = NumberedVariables::default();
         let mut reductions = Vec::new();
+        let mut has_only_integrals = need.in_order && variables.is_empty();
         let calls = self.all_calls().enumerate();
         for (number, call) in calls.filter(|(_, call)| self.need(call) == need) {
             let column = arguments.number(call.argument.clone());
@@ -260,9 +261,12 @@ impl SelectPlan {
                 );
                 let points =
                     call.monthly.as_ref().map(|monthly| arguments.number(monthly.points.clone()));
-                points.map_or(BranchOutput::Column(column), |points| {
-                    BranchOutput::Timed(column, points)
-                })
+                has_only_integrals &= reduction.is_some() && points.is_none();
+                match (points, reduction) {
+                    (Some(points), _) => BranchOutput::Timed(column, points),
+                    (None, Some(_)) => BranchOutput::Points(column),
+                    (None, None) => BranchOutput::Column(column),
+                }
             } else {
                 reductions.extend(reduction);
                 BranchOutput::Frame(reductions.len() - 1)
@@ -305,7 +309,17 @@ impl SelectPlan {
 
         let arguments = &arguments.list[..];
         let beside = arguments.len()..arguments.len() + variables.len();
-        let work = if need.in_order {
+        let work = if has_only_integrals {
+            // The pipelines apply the units, so all integrals of a column share its areas.
+            let areas = |column| ColumnReduction {
+                aggregate: AggregateFunction::Integral { unit: 1 },
+                column,
+                kind: FieldType::Float,
+                stamp: ResultTimestamp::Point,
+            };
+            let reductions = (0..arguments.len()).map(areas).collect();
+            PerGroupWork::Reduce { reductions, grid: read_grid, beside }
+        } else if need.in_order {
             PerGroupWork::Sort { keep: None }
         } else {
             PerGroupWork::Reduce { reductions, grid: read_grid, beside }

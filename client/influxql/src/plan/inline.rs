@@ -55,7 +55,7 @@ impl BranchInput<'_> {
         let samples = reductions
             .iter()
             .any(|reduction| matches!(reduction.aggregate, AggregateFunction::Sample(_)));
-        beside.is_empty() && !samples
+        beside.is_empty() && !samples && !self.work.merges_areas()
     }
 
     /// Returns a scan that computes the subquery's columns that `shape` reads, and reduces them.

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | first or last values without windows, or a selector's own time or other columns | the rows that the selector picks |
 //! | only count, sum, mean, min, max, first, last and spread | partial aggregates for each window |
+//! | also `stddev`, or only `integral` | the states of groups, or else rows |
+//! | `top` or `bottom` by tags | the greatest or least row of each series and window |
 //! | rows under a `LIMIT` | the oldest or newest rows of each series |
 //! | anything else | the rows that meet the pushed conditions |
 //!
-//! In the first two cases, `tables` usually lets the nodes aggregate whole groups instead of single
-//! series.
+//! For selectors, partial aggregates and states, `tables` usually lets the nodes aggregate whole
+//! groups instead of single series.
 //!
 //! A *pick* is a selector that the nodes apply, such as `last`. Columns *beside* a selector are
 //! other fields or tags of the selected row, as `host` is in `SELECT max(v), host`.
@@ -18,6 +20,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
+    ops::Range,
     sync::Arc,
 };
 
@@ -121,7 +124,12 @@ impl BranchInput<'_> {
             ))
         });
         let feeds = scans.chain(subqueries).collect();
-        Ok(PlanNode::Regroup(RegroupNode { feeds, dimensions, keeps_groups, work: self.work }))
+        Ok(PlanNode::Regroup(RegroupNode {
+            feeds,
+            dimensions,
+            keeps_groups,
+            work: self.work.on_rows(),
+        }))
     }
 
     /// Returns the cost of planning one source.
@@ -426,6 +434,7 @@ fn push_down(
     measurement: &Measurement,
     descending: bool,
 ) -> Box<ScanNode> {
+    let mut may_use_tables = false;
     match &work {
         // The engine still has to filter the rows, so the nodes can neither limit nor aggregate
         // them.
@@ -461,17 +470,46 @@ fn push_down(
                 };
                 if let Some(selector) = common_selector(reductions).filter(pays) {
                     scan.query.pick = Some(Pick { selector, fields, grid });
-                } else if beside.is_empty()
-                    && reductions.iter().all(|reduction| reduction.aggregate.takes_partials())
-                {
-                    scan.partials = Some(grid);
+                    may_use_tables = true;
+                } else if let Some(selector) = selector_by_tags(&scan, reductions, beside) {
+                    scan.query.pick = fit_request(&fields).then(|| Pick { selector, fields, grid });
+                } else if beside.is_empty() {
+                    let mut functions = reductions.iter().map(|reduction| reduction.aggregate);
+                    may_use_tables = functions.clone().all(AggregateFunction::takes_tables);
+                    scan.partials =
+                        functions.all(AggregateFunction::takes_partials).then_some(grid);
                 }
             }
         }
     }
 
     scan.work = work;
-    Box::new(ScanNode { grouping: tables::grouping(&scan).map(Box::new), ..scan })
+    if may_use_tables {
+        scan.grouping = tables::grouping(&scan).map(Box::new);
+    }
+    if scan.grouping.is_none() {
+        scan.work = scan.work.on_rows();
+    }
+    Box::new(scan)
+}
+
+/// Returns the selector that keeps every row which a sole `top` or `bottom` can return. There is
+/// one if all keys of the call are tags, because only the best row of each series then counts.
+fn selector_by_tags(
+    scan: &ScanNode,
+    reductions: &[ColumnReduction],
+    beside: &Range<usize>,
+) -> Option<Selector> {
+    let [reduction] = reductions else { return None };
+    let (selector, keys) = match reduction.aggregate {
+        AggregateFunction::Top { keys, .. } => (Selector::Max, keys),
+        AggregateFunction::Bottom { keys, .. } => (Selector::Min, keys),
+        _ => return None,
+    };
+
+    let keys = scan.shape.slots.get(beside.clone())?.get(..keys)?;
+    let are_tags = keys.iter().all(|slot| matches!(slot, ColumnSlot::Tag(..)));
+    (are_tags && !keys.is_empty()).then_some(selector)
 }
 
 /// The names of the stored fields that are reduced, unless one is read in another type.

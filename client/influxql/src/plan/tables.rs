@@ -1,6 +1,6 @@
 //! Decides whether the nodes can aggregate the series of a scan by group. They then answer with
 //! *tables*, which have one row for each group and window, instead of one result for each series.
-//! This module also chooses the sums and selectors that those tables must hold.
+//! This module also chooses the columns that those tables must hold.
 //!
 //! Invariant: a table has no series keys, strings or whole rows, so a scan that needs any of these
 //! does not use tables.
@@ -8,15 +8,16 @@
 use bytes::Bytes;
 use quorate_protocol::{
     schema::FieldType,
-    select::{Grouping, Selector},
+    select::{Grid, Grouping, Selector},
 };
 
 use super::tree::{PerGroupWork, ScanNode};
 use crate::operator::AggregateFunction;
 
-/// The tables that can replace the partial aggregates or the picked rows of a scan.
+/// The tables that can replace the picked rows of a scan, or the input of functions that all take
+/// tables.
 pub(super) fn grouping(scan: &ScanNode) -> Option<Grouping> {
-    let PerGroupWork::Reduce { reductions, beside, .. } = &scan.work else { return None };
+    let PerGroupWork::Reduce { reductions, grid, beside } = &scan.work else { return None };
     let grid = match &scan.query.pick {
         // Without windows, a node stops reading a series at its first or last values. For a table
         // it does so only if there is one field, so with more fields the picked rows are cheaper.
@@ -27,8 +28,7 @@ pub(super) fn grouping(scan: &ScanNode) -> Option<Grouping> {
         {
             return None;
         }
-        Some(pick) => &pick.grid,
-        None => scan.partials.as_ref()?,
+        _ => grid.as_deref().cloned().unwrap_or(Grid::WHOLE),
     };
 
     let mut selectors: Vec<_> =
@@ -43,9 +43,10 @@ pub(super) fn grouping(scan: &ScanNode) -> Option<Grouping> {
         return None;
     }
 
-    let sums = reductions.iter().any(|reduction| {
-        matches!(reduction.aggregate, AggregateFunction::Sum | AggregateFunction::Mean)
-    });
+    let has = |function| reductions.iter().any(|reduction| reduction.aggregate == function);
+    let sums = has(AggregateFunction::Sum) || has(AggregateFunction::Mean);
+    let deviations = has(AggregateFunction::Stddev);
+    let areas = scan.work.merges_areas();
     let tags = scan.dimensions.iter().cloned().map(Bytes::from).collect();
-    Some(Grouping { sums, selectors, ..Grouping::new(grid.clone(), tags) })
+    Some(Grouping { sums, selectors, deviations, areas, ..Grouping::new(grid, tags) })
 }

@@ -122,6 +122,9 @@ pub(crate) enum BranchOutput {
     Column(usize),
     /// One column of the rows, and the column with the times of its points.
     Timed(usize, usize),
+    /// The points of one column, for an integral. If the nodes have computed areas, the rows are
+    /// empty, and the frames after them have the points of each column.
+    Points(usize),
 }
 
 /// An operator that needs its rows in order of time.
@@ -269,6 +272,12 @@ impl ScanNode {
     /// the engine drops the rows that have only other fields.
     pub(crate) fn filter_rows(&mut self) {
         self.shape.filter = Some(ColumnExpression::All(Vec::new()));
+        self.read_all_rows();
+    }
+
+    /// Undoes all pushdown but that of conditions.
+    pub(crate) fn read_all_rows(&mut self) {
+        self.work = self.work.clone().on_rows();
         self.partials = None;
         self.grouping = None;
         self.query.pick = None;
@@ -355,6 +364,17 @@ pub(crate) enum PerGroupWork {
 }
 
 impl PerGroupWork {
+    /// Whether the work merges the areas of integrals, which only a scan of tables can do.
+    pub(crate) fn merges_areas(&self) -> bool {
+        let Self::Reduce { reductions, .. } = self else { return false };
+        reductions.iter().any(|reduction| reduction.aggregate.needs_order())
+    }
+
+    /// The work to do if the input is rows. An integral then needs them in order.
+    pub(crate) fn on_rows(self) -> Self {
+        if self.merges_areas() { Self::Sort { keep: None } } else { self }
+    }
+
     /// The windows between which the times of a group may be cut.
     pub(crate) fn windows(&self) -> Grid {
         match self {

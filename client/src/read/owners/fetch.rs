@@ -105,7 +105,9 @@ pub(super) async fn fetch<R: PagedRequest>(
                 is_complete: R::is_complete(&reply),
             };
             unread = joined(unread, payload);
+            let known = entries.len();
             request.take(&mut unread, &mut entries).map_err(|what| unreadable(&what))?;
+            end.bytes += entries.range(known..).map(R::surcharge).sum::<usize>();
             let last = entries.back().filter(|_| R::HAS_WHOLE_ENTRIES && !end.is_complete);
             if let Some(last) = last {
                 page.after = Some(R::key(last).clone());
@@ -128,7 +130,8 @@ async fn open<R: PagedRequest>(
     page: &PageParameters,
 ) -> Result<ReplyStream<R>, RequestError> {
     metrics::counter!("quorate_client_query_pages_total").increment(1);
-    let request = request.for_page(page);
+    let mut request = request.for_page(page);
+    request.restrict_to(connection.welcome().minor);
     let deadline = Instant::now() + STREAM_TIMEOUT;
     let cut = page.cut.filter(|_| R::IS_CUT);
     match (page.epoch, cut) {

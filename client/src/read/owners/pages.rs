@@ -50,6 +50,9 @@ pub(in crate::read) trait PagedRequest:
     /// The request for one page of one shard.
     fn for_page(&self, page: &PageParameters) -> Self;
 
+    /// Leaves out what a node with this minor version of the protocol does not know.
+    fn restrict_to(&mut self, _minor: u16) {}
+
     /// Whether this is the last page.
     fn is_complete(reply: &Self::Reply) -> bool;
 
@@ -62,6 +65,11 @@ pub(in crate::read) trait PagedRequest:
 
     /// Notes that a page has ended with this entry, and that the answer continues.
     fn end_page(_entry: &mut Self::Entry) {}
+
+    /// The bytes that the entry counts towards the size of its page, besides its encoding.
+    fn surcharge(_entry: &Self::Entry) -> usize {
+        0
+    }
 
     /// The key of the entry's series.
     fn key(entry: &Self::Entry) -> &Bytes;

@@ -9,8 +9,9 @@
 //! The owners decline if the windows of a group do not fit into a table. The time range is then
 //! read in shorter *spans*. A span is halved after each decline and grows after each success, so
 //! the number of requests is proportional to the number of windows. The rest of the shard is read
-//! series by series if halving does not help, if too few owners support tables, or if the owners'
-//! tables do not cover the same series.
+//! series by series if halving does not help, if too few owners support tables, if a table
+//! lacks a column that its node does not know, or if the owners' tables do not cover the same
+//! series.
 //!
 //! Invariants: a cell is used only if every asked owner has computed it from the same values. A
 //! cell that is read again is emptied in its table, so no value counts twice.

@@ -12,17 +12,23 @@ use bytes::{Bytes, BytesMut};
 use quorate_protocol::{
     aggregate::Partial,
     rows::{Rows, RowsRef},
-    select::{Evaluator, Output, Recording, Reducer, Selection, Selector, SeriesEvaluator},
+    select::{
+        EncodedAnswer, Evaluator, Output, Packer, Recording, Reducer, Selection, Selector,
+        SeriesEvaluator,
+    },
 };
 
 use super::{
     access::Access,
     field_summary::FieldSummary,
     first_pages::{self, FirstPage},
-    paged::{PagedRead, ResultPage, StepOutput},
+    paged::{PagedRead, ResultPage, StepOutput, SteppedRead},
     scanner::{ReadStart, ScanConsumer, ScanPiece, ShardScanner},
 };
-use crate::request::{filter::ScanFilter, scope::ScanScope, time_slice::TimeSlice};
+use crate::{
+    error::ShardError,
+    request::{filter::ScanFilter, scope::ScanScope, time_slice::TimeSlice},
+};
 
 /// The size of a page. Small pages let the reader work on the first answers while the node computes
 /// the next.
@@ -30,9 +36,29 @@ const PAGE_BYTES: usize = 64 << 10;
 
 /// The most memory that a grouped answer takes for one field in one window of one group.
 const CELL_BYTES: usize = 136;
+/// The further memory of such a cell with deviations and an area.
+const STATE_BYTES: usize = 104;
 
 /// A selection in progress.
-pub struct Selecting(PagedRead<ShardScanner<AnswerEncoder>>);
+pub struct Selecting(PagedRead<AnswerScanner>);
+
+/// A scanner that passes on all finished answers at the end of each step, so that none waits in a
+/// pack while the scan searches for further series.
+struct AnswerScanner(ShardScanner<AnswerEncoder>);
+
+impl SteppedRead for AnswerScanner {
+    type Item = Bytes;
+
+    fn step(
+        &mut self,
+        access: &mut Access,
+        output: &mut StepOutput<Bytes>,
+    ) -> Result<bool, ShardError> {
+        let is_last = self.0.step(access, output)?;
+        self.0.consumer().flush(output);
+        Ok(is_last)
+    }
+}
 
 impl Selecting {
     /// Begins to evaluate a selection over the rows that a scan would return now, for the series
@@ -45,6 +71,7 @@ impl Selecting {
     ) -> Self {
         let page_bytes = Self::page_bytes(page_bytes);
         let scope = scope_of(&evaluator);
+        let packer = evaluator.packer(page_bytes);
         let driver = EvaluatorDriver::new(evaluator);
         let reduction = match &driver.mode {
             EvaluationMode::BySeries(_) => None,
@@ -53,11 +80,12 @@ impl Selecting {
         let scope = ScanScope { after, page_bytes, encoded_condition, reduction, ..scope };
         let encoding = AnswerEncoder {
             driver,
+            packer,
             scratch: Vec::new(),
             answers: BytesMut::new(),
             backlog: VecDeque::new(),
         };
-        Self(ReadStart::with(access, scope).feed(encoding))
+        Self(ReadStart::with(access, scope).feed(encoding).map_read(AnswerScanner))
     }
 
     /// The size of the pages of a selection whose reader wants this many bytes.
@@ -85,9 +113,10 @@ impl Selecting {
         let (items, item_bytes, most) = match (grouping, output) {
             (Some(grouping), _) => {
                 let one_group = grouping.tags.is_empty().then(|| windows(grouping.grid.every()));
+                let states = if grouping.grid_by_series().is_none() { STATE_BYTES } else { 0 };
                 (
                     one_group.unwrap_or(u64::MAX),
-                    5 * CELL_BYTES,
+                    5 * (CELL_BYTES + states),
                     5 * cut.min(grouping.bytes as usize),
                 )
             }
@@ -267,7 +296,9 @@ enum DeferredInput {
 /// that the order is kept.
 struct AnswerEncoder {
     driver: EvaluatorDriver,
-    /// The buffer in which one answer is encoded.
+    /// Joins the answers of short series into one entry, if the reader knows such entries.
+    packer: Option<Packer>,
+    /// The buffer in which one entry is encoded.
     scratch: Vec<u8>,
     /// The buffer from which finished answers are split off, so that many share one allocation.
     answers: BytesMut,
@@ -357,7 +388,7 @@ impl ScanConsumer for AnswerEncoder {
     fn finish(&mut self, output: &mut StepOutput<Bytes>) {
         if let Some(reducer) = self.driver.reducer() {
             reducer.finish(&mut self.scratch);
-            self.pass_on(output);
+            pass_on(&mut self.scratch, &mut self.answers, output);
         }
     }
 
@@ -414,27 +445,39 @@ impl AnswerEncoder {
 
     /// Ends the current series, and passes on the output that this produces, if any.
     fn encode(&mut self, output: &mut StepOutput<Bytes>) {
-        match &mut self.driver.mode {
+        let Self { driver, packer, scratch, answers, .. } = self;
+        match &mut driver.mode {
             EvaluationMode::BySeries(series) => {
-                if let Some(answer) = series.take().and_then(SeriesEvaluator::finish) {
-                    answer.encode(&mut self.scratch);
+                let Some(answer) = series.take().and_then(SeriesEvaluator::finish) else { return };
+                match packer {
+                    Some(packer) => {
+                        packer.push(answer, scratch, |entry| pass_on(entry, answers, output));
+                    }
+                    None => answer.encode(scratch),
                 }
             }
-            EvaluationMode::Grouped(reducer) => reducer.end(&mut self.scratch),
+            EvaluationMode::Grouped(reducer) => reducer.end(scratch),
         }
-        self.pass_on(output);
+        pass_on(scratch, answers, output);
     }
 
-    /// Passes on the entry that was encoded, if there is one.
-    fn pass_on(&mut self, output: &mut StepOutput<Bytes>) {
-        if self.scratch.is_empty() {
-            return;
-        }
-        if self.answers.capacity() < self.scratch.len() {
-            self.answers.reserve(self.scratch.len().max(PAGE_BYTES / 8));
-        }
-        self.answers.extend_from_slice(&self.scratch);
-        output.push(self.scratch.len(), Ok(self.answers.split().freeze()));
-        self.scratch.clear();
+    /// Passes on the answers that wait in the packer.
+    fn flush(&mut self, output: &mut StepOutput<Bytes>) {
+        let Self { packer: Some(packer), scratch, answers, .. } = self else { return };
+        packer.flush(scratch, |entry| pass_on(entry, answers, output));
     }
+}
+
+/// Passes on the entry that was encoded, if there is one, as a part of the buffer `answers`.
+fn pass_on(entry: &mut Vec<u8>, answers: &mut BytesMut, output: &mut StepOutput<Bytes>) {
+    if entry.is_empty() {
+        return;
+    }
+    if answers.capacity() < entry.len() {
+        answers.reserve(entry.len().max(PAGE_BYTES / 8));
+    }
+    answers.extend_from_slice(entry);
+    let bytes = entry.len() + EncodedAnswer::surcharge_of(entry);
+    output.push(bytes, Ok(answers.split().freeze()));
+    entry.clear();
 }

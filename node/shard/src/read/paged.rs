@@ -114,6 +114,15 @@ impl<S: SteppedRead> PagedRead<S> {
         Self { access, read, output, page_bytes, step_bytes, has_ended: false, _unseated: None }
     }
 
+    /// Wraps the read in another one with the same kind of results.
+    pub(super) fn map_read<W: SteppedRead<Item = S::Item>>(
+        self,
+        wrap: impl FnOnce(S) -> W,
+    ) -> PagedRead<W> {
+        let Self { access, read, output, page_bytes, step_bytes, has_ended, _unseated } = self;
+        PagedRead { access, read: wrap(read), output, page_bytes, step_bytes, has_ended, _unseated }
+    }
+
     /// Counts the memory of a read that must not wait for a seat, such as that of a repair.
     pub(super) fn without_seat(self) -> Self {
         let memory = self.access.store.reads();

@@ -8,8 +8,10 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use proptest::prelude::*;
 use quorate_protocol::{
     batch::EncodedBatch,
+    hello::MINOR,
     point::Value,
     rows::Rows,
+    select::EncodedAnswer,
     select::{
         Comparison, Condition, Content, Evaluator, Grid, Grouping, Output, Pick, Reducer,
         Selection, Selector, SeriesAnswer,
@@ -241,7 +243,7 @@ proptest! {
             if let Some((grid, selectors)) = grouping {
                 let tags = ["rack", "host"][..cut % 3].iter().map(|tag| Bytes::from(*tag));
                 let bytes = 30 * cut as u32;
-                let grouping = Grouping { grid: grid.clone(), tags: tags.collect(), sums: true, selectors, has_times: true, bytes, only_digests: cut % 5 == 0, only_ends: cut % 4 > 0 };
+                let grouping = Grouping { grid: grid.clone(), tags: tags.collect(), sums: true, selectors, has_times: true, bytes, only_digests: cut % 5 == 0, only_ends: cut % 4 > 0, deviations: false, areas: false };
                 let by_group = selection.clone().grouped(grouping);
                 let evaluator = Evaluator::new(by_group).unwrap().with_digest(seed);
                 let expected = expected_tables(&model, &evaluator);
@@ -256,6 +258,11 @@ proptest! {
             let mut expected = expected(&model, &evaluator);
             prop_assert_eq!(&answers(&store, &evaluator, None), &expected, "{:?}", evaluator);
             prop_assert_eq!(&in_spent_time_slices(&store, &evaluator).0, &expected, "{:?}", evaluator);
+            let mut unpacked = Vec::new();
+            for entry in tables(&store, &evaluator.clone().for_reader(MINOR), TimeSlice::default) {
+                EncodedAnswer::parse_each(&entry, |answer| unpacked.push(answer.decode().unwrap())).unwrap();
+            }
+            prop_assert_eq!(&unpacked, &expected, "{:?}", evaluator);
             if !expected.is_empty() {
                 let after = expected.drain(..=cut % expected.len()).next_back().map(|answer| answer.key);
                 prop_assert_eq!(answers(&store, &evaluator, after), expected);

@@ -75,7 +75,7 @@ fn question() -> impl Strategy<Value = Evaluator> {
     let sizes = (0_i64..300, prop_oneof![Just(1 << 20), 3_000_u32..30_000]);
     let condition = prop_oneof![Just(Condition::default()), prop::sample::select(conditions())];
 
-    (grid, fields, condition, selectors, sizes, any::<[bool; 3]>(), prop::option::of(0_u64..2))
+    (grid, fields, condition, selectors, sizes, any::<[bool; 5]>(), prop::option::of(0_u64..2))
         .prop_map(
             |(
                 (every, offset),
@@ -83,15 +83,23 @@ fn question() -> impl Strategy<Value = Evaluator> {
                 condition,
                 selectors,
                 (from, bytes),
-                [sums, only_digests, by_host],
+                [sums, only_digests, by_host, deviations, areas],
                 seed,
             )| {
                 let plain = Grouping::new(
                     Grid::new(every, offset),
                     Vec::from_iter(by_host.then(|| "host".into())),
                 );
-                let grouping =
-                    Grouping { sums, selectors, only_digests, bytes, has_times: true, ..plain };
+                let grouping = Grouping {
+                    sums,
+                    selectors,
+                    only_digests,
+                    bytes,
+                    deviations,
+                    areas,
+                    has_times: true,
+                    ..plain
+                };
                 let fields = fields.into_iter().map(Bytes::from).collect();
                 let selection =
                     Selection { fields, condition, from, to: from + 1_200, ..Selection::default() };

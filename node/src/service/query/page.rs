@@ -227,7 +227,12 @@ impl PageBuilder {
         // block of rows or windows, which is split when it is large.
         self.payload.put_u32_le(piece.len() as u32);
         self.payload.put_slice(piece);
-        self.bytes_left = self.bytes_left.saturating_sub(4 + piece.len());
+        self.charge(4 + piece.len());
+    }
+
+    /// Counts these bytes towards the size of the page.
+    pub(super) const fn charge(&mut self, bytes: usize) {
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
     }
 
     /// Counts further bytes against the size of the page.

@@ -34,7 +34,7 @@ pub(crate) fn decode(frame: &Frame) -> Result<(Select, Option<Epoch>, Option<u32
     frame.message_with_more().map(|(request, epoch)| (request, epoch, None))
 }
 
-/// The encoded answer for one series.
+/// The encoded answer for one series, or for several consecutive ones.
 pub(super) struct SelectEntry(Bytes);
 
 impl PageEntry for SelectEntry {
@@ -42,21 +42,20 @@ impl PageEntry for SelectEntry {
 
     const FRAMING: Framing = Framing::Joined;
 
-    /// An answer begins with the key of its series, so it distinguishes the series as well as the
-    /// key does.
+    /// An answer begins with the key of its last series, so it distinguishes the series as well as
+    /// the key does.
     fn key(&self) -> &Bytes {
         &self.0
     }
 
     fn series(answer: &Bytes) -> Bytes {
         // Parsing cannot fail, because this node has encoded the answer.
-        EncodedAnswer::parse(answer)
-            .map(|parsed| Bytes::copy_from_slice(&parsed.key))
-            .unwrap_or_default()
+        EncodedAnswer::last_key(answer).map(Bytes::copy_from_slice).unwrap_or_default()
     }
 
     fn put(&self, page: &mut PageBuilder) {
         page.piece(&self.0);
+        page.charge(EncodedAnswer::surcharge_of(&self.0));
         page.end_entry();
     }
 
@@ -79,12 +78,13 @@ impl PageSource for Selecting {
 
 impl NodeServices {
     /// Streams the answer to a selection. If the reader names an epoch, the shard must be in that
-    /// epoch.
+    /// epoch. `minor` is the reader's version of the protocol.
     pub(crate) async fn select(
         &self,
         request: Select,
         epoch: Option<Epoch>,
         cut: Option<u32>,
+        minor: u16,
         reply: ReplySink,
     ) {
         let Select { shard, meta_index, mut selection, digest, after, limit } = request;
@@ -106,8 +106,8 @@ impl NodeServices {
         let begin = move |after| {
             let selection = Selection { condition: encoded.decode()?, ..selection.clone() };
             let evaluator = Evaluator::new(selection).map_err(|why| why.to_string())?;
-            let evaluator =
-                (evaluator.with_digest(digest).cut_after(cut), Some(encoded.bytes.clone()));
+            let evaluator = evaluator.with_digest(digest).cut_after(cut).for_reader(minor);
+            let evaluator = (evaluator, Some(encoded.bytes.clone()));
             Ok(Selecting::begin(access.clone(), evaluator, after, bytes))
         };
         self.stream(seat, PageBuilder::new(after, limit, 0), begin, reply).await;

@@ -25,6 +25,8 @@ pub struct Reduction {
     /// floats are rounded.
     tests: (usize, usize),
     sums: bool,
+    deviations: bool,
+    areas: bool,
     selectors: Vec<Selector>,
     only_digests: bool,
     seed: Option<u64>,
@@ -101,6 +103,8 @@ impl Reducer {
             filters: encoding::to_vec(&filters).ok()?.into(),
             tests: self.evaluator.tests(),
             sums: self.grouping.sums,
+            deviations: self.grouping.deviations,
+            areas: self.grouping.areas,
             selectors: self.grouping.selectors.clone(),
             only_digests: self.grouping.only_digests,
             seed: self.evaluator.seed,

@@ -95,6 +95,8 @@ pub(super) fn selection() -> impl Strategy<Value = (Selection, Grouping)> {
                 bytes,
                 only_digests: false,
                 only_ends: false,
+                deviations: false,
+                areas: false,
             }
         },
     );
@@ -235,6 +237,8 @@ proptest! {
         (selection, grouping) in selection(),
         (at, byte) in any::<(prop::sample::Index, u8)>(),
     ) {
+        let grouping = Grouping { deviations: byte % 2 == 0, areas: byte % 3 == 0, ..grouping };
+        let selection = selection.grouped(grouping.clone());
         for entry in entries(&Evaluator::new(selection).unwrap().with_digest(Some(1)), &all, 0) {
             let mut changed = entry.to_vec();
             let at = at.index(entry.len());

@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use quorate_client::Query;
-use quorate_protocol::map::ClusterMap;
+use quorate_protocol::{map::ClusterMap, schema::FieldType};
 
 use crate::{
     execute::text,
@@ -129,6 +129,9 @@ fn place(query: &Query, map: &ClusterMap) -> [String; 3] {
 
 fn work(scan: &ScanNode, reader: RowConsumer) -> Vec<String> {
     let computed = match &scan.query {
+        _ if scan.work.merges_areas() => {
+            "the area of each group, unless its series overlap in time"
+        }
         _ if scan.grouping.is_some() => "the aggregates of each group",
         _ if scan.partials.is_some() => "the aggregates of each series",
         Query { pick: Some(_), .. } => "the rows that the selector picks in each series",
@@ -179,9 +182,10 @@ fn pushdown_obstacles(scan: &ScanNode, reader: RowConsumer) -> Vec<String> {
             note(true, "a function over several sources, or over a subquery of raw rows");
         }
         (PerGroupWork::Reduce { reductions, beside, .. }, _) => {
-            let is_reduced = scan.partials.is_some() || scan.query.pick.is_some();
+            let is_reduced =
+                scan.partials.is_some() || scan.query.pick.is_some() || scan.grouping.is_some();
             let names = reductions.iter().filter_map(|reduction| needing_rows(reduction.aggregate));
-            let names: BTreeSet<_> = names.collect();
+            let names: BTreeSet<_> = names.filter(|_| !is_reduced).collect();
             for name in &names {
                 note(true, &format!("{name}(), which needs every value"));
             }
@@ -193,8 +197,21 @@ fn pushdown_obstacles(scan: &ScanNode, reader: RowConsumer) -> Vec<String> {
             );
             let is_projected = scan.projection.is_some();
             note(is_projected, "a subquery of raw rows whose columns are computed or filtered");
+
+            // Without tables, `stddev` has no partial aggregates either.
+            let is_unexplained = !is_reduced && !tests_rows && !is_projected && names.is_empty();
+            let needs_tables =
+                reductions.iter().any(|reduction| !reduction.aggregate.takes_partials());
+            let selects_text = reductions
+                .iter()
+                .any(|reduction| reduction.kind == FieldType::String)
+                && reductions.iter().any(|reduction| !reduction.aggregate.selectors().is_empty());
             note(
-                !is_reduced && !tests_rows && !is_projected && names.is_empty(),
+                is_unexplained && needs_tables && selects_text,
+                "stddev() in a read that selects strings",
+            );
+            note(
+                is_unexplained && !(needs_tables && (tests_keys || selects_text)),
                 "a field that is read in another type than it is stored in",
             );
         }
@@ -205,15 +222,13 @@ fn pushdown_obstacles(scan: &ScanNode, reader: RowConsumer) -> Vec<String> {
 /// Returns the name of an aggregate if the nodes cannot compute it.
 fn needing_rows(aggregate: AggregateFunction) -> Option<&'static str> {
     Some(match aggregate {
-        _ if aggregate.takes_partials() => return None,
-        AggregateFunction::Stddev => "stddev",
+        _ if aggregate.takes_tables() => return None,
         AggregateFunction::Median => "median",
         AggregateFunction::Mode => "mode",
         AggregateFunction::Percentile(_) => "percentile",
         AggregateFunction::Sample(_) => "sample",
         AggregateFunction::Top { .. } => "top",
         AggregateFunction::Bottom { .. } => "bottom",
-        AggregateFunction::Distinct | AggregateFunction::CountDistinct => "distinct",
-        _ => "integral",
+        _ => "distinct",
     })
 }

@@ -8,6 +8,10 @@
 //! A *cell* is the partial result of one call in one window. Numbers are compared by their *rank*,
 //! a `u64` that sorts like the value.
 //!
+//! The cells of `integral` are areas, and a later cell may belong between two earlier ones. So they
+//! are only sorted as they arrive, and joined at the end. They give the points from which the
+//! statement's pipeline computes the integral, because its lines cross from window to window.
+//!
 //! Invariants: the result equals that of a [`GroupAggregator`](super::GroupAggregator) over the
 //! original rows, apart from the rounding of floats. The cells of a window are merged in the order
 //! in which they arrived.
@@ -16,7 +20,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use quorate_protocol::{
-    aggregate::{Partial, Sum},
+    aggregate::{Area, Deviations, Partial, Sum},
     batch::Values,
     point::Value,
     schema::FieldType,
@@ -24,17 +28,20 @@ use quorate_protocol::{
 };
 
 use super::{
-    AggregateFunction, ColumnReduction, ResultTimestamp, selector::SelectorOrder, summary::total,
+    AggregateFunction, ColumnReduction, ResultTimestamp, WindowRowRun,
+    integral::{POINT_COLUMNS, push_points},
+    selector::SelectorOrder,
+    summary::{sum_for, total},
 };
 use crate::{
     column::{BUFFER_BYTES, Column, RowFrame, capacity_bytes},
     operator::{
-        ArithmeticOverflow,
+        ArithmeticOverflow, finite,
         key::{ValueSortKey, difference},
     },
 };
 
-/// A reduction that [takes partials](AggregateFunction::takes_partials), and its position among
+/// A reduction that [takes tables](AggregateFunction::takes_tables), and its position among
 /// those of the group.
 pub(crate) type IndexedReduction<'a> = (usize, &'a ColumnReduction);
 
@@ -44,7 +51,8 @@ pub(crate) struct PartialCells {
     cells: Vec<PartialCell>,
     /// The length of the prefix of `cells` that ascends by key.
     merged: usize,
-    text_bytes: usize,
+    /// The memory of the strings and the boxed states.
+    heap_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -68,17 +76,29 @@ enum CellSummary {
     Text(SelectorOrder, i64, Box<Bytes>),
     /// The least and the greatest rank.
     Spread(u64, u64),
+    /// This state and the next are boxed, because they would make every cell twice as large.
+    Deviations(Box<Deviations>),
+    Area(Box<Area>),
 }
 
 impl PartialCells {
     pub(crate) const fn bytes(&self) -> usize {
-        capacity_bytes(&self.cells) + self.text_bytes
+        capacity_bytes(&self.cells) + self.heap_bytes
     }
 
     /// Returns the memory that [`Self::reserve`] would newly allocate. Copies of strings are not
     /// included.
     pub(crate) fn growth(&self, cells: usize) -> usize {
         self.capacity_for(cells).unwrap_or(0) * size_of::<PartialCell>()
+    }
+
+    /// The memory that each cell of this function takes outside the vector, apart from strings.
+    pub(crate) const fn boxed_bytes(function: AggregateFunction) -> usize {
+        match function {
+            AggregateFunction::Stddev => size_of::<Deviations>(),
+            AggregateFunction::Integral { .. } => size_of::<Area>(),
+            _ => 0,
+        }
     }
 
     /// Reserves capacity for `cells` further cells.
@@ -102,14 +122,26 @@ impl PartialCells {
         field: &FieldCells,
         cells: Range<usize>,
     ) {
+        let (number, reduction) = call;
         for cell in cells {
-            let selected = |selector| field.selected(selector, cell);
-            self.add(call, starts[cell], field.count(cell), field.sum(cell), selected);
+            let start = starts[cell];
+            match reduction.aggregate {
+                AggregateFunction::Stddev => {
+                    self.add_deviations((number, start), field.deviations(cell));
+                }
+                AggregateFunction::Integral { .. } => {
+                    self.add_area((number, start), field.area(cell))
+                }
+                _ => {
+                    let selected = |selector| field.selected(selector, cell);
+                    self.add(call, start, field.count(cell), field.sum(cell), selected);
+                }
+            }
         }
     }
 
-    /// Adds the windows of one series. A partial does not know the times of its smallest and its
-    /// largest value.
+    /// Adds the windows of one series, for a function that takes partials. A partial does not know
+    /// the times of its smallest and its largest value.
     pub(crate) fn add_partials(&mut self, call: IndexedReduction<'_>, windows: &[(i64, Partial)]) {
         for (start, partial) in windows {
             self.add(call, *start, partial.count, partial.sum, |selector| {
@@ -123,7 +155,13 @@ impl PartialCells {
         }
     }
 
-    /// Adds rows, and skips those whose value is null.
+    /// The number of cells that [`Self::add_rows`] adds at most.
+    pub(crate) fn cells_of_rows(grid: &Grid, times: &[i64], column: &Column) -> usize {
+        runs(grid, times, column).count()
+    }
+
+    /// Adds rows, and skips those whose value is null. For an area, they must be consecutive rows
+    /// of one series.
     pub(crate) fn add_rows(
         &mut self,
         call: IndexedReduction<'_>,
@@ -131,11 +169,30 @@ impl PartialCells {
         times: &[i64],
         column: &Column,
     ) {
-        for (row, time) in times.iter().enumerate() {
-            if let Some(value) = column.value(row) {
-                let start = grid.bounds(*time).0;
-                let sum = Sum::of(value.as_ref());
-                self.add(call, start, 1, sum, |_| Some((*time, value.clone())));
+        let (number, reduction) = call;
+        let values = &column.values;
+        let mut runs = runs(grid, times, column).peekable();
+        while let Some((start, rows)) = runs.next() {
+            match reduction.aggregate {
+                AggregateFunction::Stddev => {
+                    self.add_deviations((number, start), Some(Deviations::of(values, rows)));
+                }
+                AggregateFunction::Integral { .. } => {
+                    // Areas are kept until the end, so nulls must not make many of one window.
+                    let later = std::iter::from_fn(|| runs.next_if(|(next, _)| *next == start));
+                    let all = std::iter::once(rows).chain(later.map(|(_, rows)| rows));
+                    let areas = all.filter_map(|rows| Area::of(times, values, rows));
+                    self.add_area((number, start), areas.reduce(Area::joined));
+                }
+                function => {
+                    let run = WindowRowRun { times, column, beside: &[], rows: rows.clone() };
+                    let selected = |selector: Selector| {
+                        let (row, _) = SelectorOrder::from(selector).best(&run, rows.clone());
+                        Some((times[row], column.value(row)?))
+                    };
+                    let sum = sum_for(function, values, rows.clone());
+                    self.add(call, start, rows.len() as u64, sum, selected);
+                }
             }
         }
     }
@@ -196,13 +253,32 @@ impl PartialCells {
             },
         };
 
-        let sort_key = (number, start);
+        self.push((number, start), summary);
+    }
+
+    fn add_deviations(&mut self, sort_key: (usize, i64), deviations: Option<Deviations>) {
+        if let Some(deviations) = deviations {
+            self.push(sort_key, CellSummary::Deviations(Box::new(deviations)));
+        }
+    }
+
+    fn add_area(&mut self, sort_key: (usize, i64), area: Option<Area>) {
+        if let Some(area) = area {
+            self.push(sort_key, CellSummary::Area(Box::new(area)));
+            if area.is_interleaved() {
+                self.mark_interleaved();
+            }
+        }
+    }
+
+    #[inline]
+    fn push(&mut self, sort_key: (usize, i64), summary: CellSummary) {
         if self.merged == self.cells.len()
             && self.cells.last().is_none_or(|last| last.sort_key < sort_key)
         {
             self.merged += 1;
         }
-        self.text_bytes += summary.text_bytes();
+        self.heap_bytes += summary.heap_bytes();
         self.cells.push(PartialCell { sort_key, summary });
     }
 
@@ -211,7 +287,7 @@ impl PartialCells {
         let is_kept = |cell: &PartialCell| starts.contains(&cell.sort_key.1);
         self.merged = self.cells[..self.merged].iter().filter(|cell| is_kept(cell)).count();
         self.cells.retain(is_kept);
-        self.text_bytes = self.cells.iter().map(|cell| cell.summary.text_bytes()).sum();
+        self.heap_bytes = self.cells.iter().map(|cell| cell.summary.heap_bytes()).sum();
     }
 
     /// Whether enough unmerged cells have accumulated to make [`Self::merge`] worthwhile.
@@ -224,18 +300,58 @@ impl PartialCells {
         if self.merged < self.cells.len() { size_of_val(&self.cells[..]) } else { 0 }
     }
 
-    /// Merges the cells, so that one remains for each call and window.
+    /// Whether the points of a window's areas interleave, so that only rows can give its integral.
+    /// A false result is final only after [`Self::merge`].
+    pub(crate) fn is_interleaved(&self) -> bool {
+        self.cells.first().and_then(|cell| cell.summary.area()).is_some_and(Area::is_interleaved)
+    }
+
+    /// Marks the areas as useless, in the first of them. A flag would make every group larger.
+    fn mark_interleaved(&mut self) {
+        if let Some(PartialCell { summary: CellSummary::Area(area), .. }) = self.cells.first_mut() {
+            **area = Area::INTERLEAVED;
+        }
+    }
+
+    /// Whether the cells are areas. A group has either only those, or none.
+    fn has_areas(&self) -> bool {
+        self.cells.first().is_some_and(|cell| cell.summary.area().is_some())
+    }
+
+    /// Sorts the areas by time, and finds those that overlap.
+    fn sort_areas(&mut self) {
+        let was_interleaved = self.is_interleaved();
+        let times =
+            |cell: &PartialCell| cell.summary.area().map(|area| (area.first.0, area.last.0));
+        self.cells.sort_unstable_by_key(|cell| (cell.sort_key, times(cell)));
+        self.merged = self.cells.len();
+
+        let overlaps = self.cells.array_windows().any(|[earlier, later]| {
+            let both = times(earlier).zip(times(later));
+            earlier.sort_key == later.sort_key
+                && both.is_some_and(|((_, end), (start, _))| end >= start)
+        });
+        if was_interleaved || overlaps {
+            self.mark_interleaved();
+        }
+    }
+
+    /// Merges the cells, so that one remains for each call and window. Areas are only sorted.
     pub(crate) fn merge(&mut self) {
         if self.merged == self.cells.len() {
             return;
         }
+        if self.has_areas() {
+            return self.sort_areas();
+        }
+
         // The cells are a few ascending runs, which this sort only merges.
         self.cells.sort_by_key(|cell| cell.sort_key);
         self.cells.dedup_by(|later, kept| {
             let is_same = later.sort_key == kept.sort_key;
             if is_same {
                 kept.summary.merge(&mut later.summary);
-                self.text_bytes -= later.summary.text_bytes();
+                self.heap_bytes -= later.summary.heap_bytes();
             }
             is_same
         });
@@ -245,7 +361,12 @@ impl PartialCells {
     /// Returns the maximum memory that [`Self::finish_onto`] needs in addition to [`Self::bytes`],
     /// if its frames are empty.
     pub(crate) fn result_bytes(&self) -> usize {
-        let slot = if self.text_bytes > 0 { size_of::<Bytes>() } else { 8 };
+        if self.has_areas() {
+            // Each area gives two points, in columns that double as they grow.
+            return 3 * 2 * self.cells.len() * 8 * (1 + POINT_COLUMNS);
+        }
+
+        let slot = if self.heap_bytes > 0 { size_of::<Bytes>() } else { 8 };
         // Take the maximum, because the merge ends before the columns are allocated, and those get
         // their final size at once. One byte for each row covers the validity bitmap.
         self.merging_bytes().max(self.cells.len() * (8 + slot + 1))
@@ -264,6 +385,16 @@ impl PartialCells {
         for (number, (frame, reduction)) in frames.iter_mut().zip(reductions).enumerate() {
             let cells;
             (cells, rest) = rest.split_at(rest.partition_point(|cell| cell.sort_key.0 == number));
+            if reduction.aggregate.needs_order() {
+                for window in cells.chunk_by(|one, next| one.sort_key == next.sort_key) {
+                    let areas = window.iter().filter_map(|cell| cell.summary.area().copied());
+                    if let Some(area) = areas.reduce(Area::joined) {
+                        push_points(frame, &area);
+                    }
+                }
+                continue;
+            }
+
             if frame.columns.is_empty() {
                 let kind = reduction.aggregate.result(reduction.kind).unwrap_or(reduction.kind);
                 frame.columns = vec![Values::with_capacity(kind, cells.len()).into()];
@@ -293,9 +424,40 @@ impl PartialCells {
     }
 }
 
+/// Splits the rows that have values into runs that lie in one window, and returns each with the
+/// start of that window. Strings have no rank, so each is a run of its own.
+fn runs<'a>(
+    grid: &'a Grid,
+    times: &'a [i64],
+    column: &'a Column,
+) -> impl Iterator<Item = (i64, Range<usize>)> + 'a {
+    let most_rows = if column.kind() == FieldType::String { 1 } else { usize::MAX };
+    column.present.runs().flat_map(move |mut left| {
+        std::iter::from_fn(move || {
+            let (first, later) = times.get(left.clone())?.split_first()?;
+            let (start, end) = grid.bounds(*first);
+            let later = later.iter().take(most_rows - 1);
+            let more = later.take_while(|time| (start..end).contains(time)).count();
+
+            let run = left.start..left.start + 1 + more;
+            left.start = run.end;
+            Some((start, run))
+        })
+    })
+}
+
 impl CellSummary {
-    fn text_bytes(&self) -> usize {
-        if let Self::Text(.., text) = self { 2 * BUFFER_BYTES + text.len() } else { 0 }
+    fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Text(.., text) => 2 * BUFFER_BYTES + text.len(),
+            Self::Deviations(_) => size_of::<Deviations>(),
+            Self::Area(_) => size_of::<Area>(),
+            _ => 0,
+        }
+    }
+
+    fn area(&self) -> Option<&Area> {
+        if let Self::Area(area) = self { Some(area) } else { None }
     }
 
     /// Merges a later summary of the same call and window into this one. Data that is no longer
@@ -319,6 +481,10 @@ impl CellSummary {
             (Self::Spread(min, max), Self::Spread(least, greatest)) => {
                 *min = (*min).min(*least);
                 *max = (*max).max(*greatest);
+                false
+            }
+            (Self::Deviations(deviations), Self::Deviations(more)) => {
+                deviations.merge(more);
                 false
             }
             (Self::Selected(order, time, rank), Self::Selected(_, at, other)) => {
@@ -351,6 +517,8 @@ impl CellSummary {
             Self::Selected(.., rank) => Ok(Some(ranked(rank))),
             Self::Text(.., ref text) => Ok(Some(Value::String(Bytes::clone(text)))),
             Self::Spread(min, max) => difference(&ranked(min), &ranked(max), "spread()"),
+            Self::Deviations(ref deviations) => Ok(finite(deviations.of_sample())),
+            Self::Area(_) => Ok(None),
         }
     }
 }

@@ -83,7 +83,7 @@ impl SelectorOrder {
     }
 
     /// The first of the rows that have the highest score.
-    fn best(self, run: &WindowRowRun<'_>, rows: Range<usize>) -> (usize, RowScore) {
+    pub(super) fn best(self, run: &WindowRowRun<'_>, rows: Range<usize>) -> (usize, RowScore) {
         let mut best = (rows.start, RowScore::default());
         self.each_score(run, rows, |row, score| {
             if score > best.1 {

@@ -1,16 +1,23 @@
 //! The aggregates that keep a few numbers for each window: `count`, `sum`, `mean`, `spread` and
-//! `stddev`. `stddev` uses Welford's online algorithm.
+//! `stddev`.
 //!
 //! Invariant: sums of integers are exact until they are returned, and sums of floats use
 //! compensated summation, as on the nodes. A result is therefore almost always the same whether it
 //! is computed from rows or from partial aggregates.
 
-use quorate_protocol::{aggregate::Sum, batch::Values, point::Value, schema::FieldType};
+use std::ops::Range;
+
+use quorate_protocol::{
+    aggregate::{Deviations, Sum},
+    batch::Values,
+    point::Value,
+    schema::FieldType,
+};
 
 use super::{AggregateFunction, AggregateOutput, WindowAccumulator, WindowRowRun};
 use crate::operator::{
     ArithmeticOverflow, finite, fitted,
-    key::{ValueSortKey, difference, each_float, each_rank},
+    key::{ValueSortKey, difference, each_rank},
 };
 
 /// The state of `count`, `sum` or `mean`.
@@ -29,14 +36,7 @@ impl SumAccumulator {
 
 impl WindowAccumulator for SumAccumulator {
     fn add(&mut self, run: &WindowRowRun<'_>) {
-        let rows = run.rows.clone();
-        let sum = match &run.column.values {
-            _ if self.function == AggregateFunction::Count => Sum::None,
-            Values::Float(slots) => compensated_sum(&slots[rows]),
-            Values::Integer(slots) => exact_sum(&slots[rows]),
-            Values::Unsigned(slots) => exact_sum(&slots[rows]),
-            Values::Boolean(_) | Values::String(_) => Sum::None,
-        };
+        let sum = sum_for(self.function, &run.column.values, run.rows.clone());
         if self.count == 0 {
             self.sum = sum;
         } else {
@@ -47,6 +47,17 @@ impl WindowAccumulator for SumAccumulator {
 
     fn emit(self, output: &mut AggregateOutput) {
         output.checked(total(self.function, output.input, self.count, self.sum));
+    }
+}
+
+/// The sum of the slots in `rows`, if the function needs it.
+pub(super) fn sum_for(function: AggregateFunction, values: &Values, rows: Range<usize>) -> Sum {
+    match values {
+        _ if !matches!(function, AggregateFunction::Sum | AggregateFunction::Mean) => Sum::None,
+        Values::Float(slots) => compensated_sum(&slots[rows]),
+        Values::Integer(slots) => exact_sum(&slots[rows]),
+        Values::Unsigned(slots) => exact_sum(&slots[rows]),
+        Values::Boolean(_) | Values::String(_) => Sum::None,
     }
 }
 
@@ -108,26 +119,16 @@ impl WindowAccumulator for SpreadAccumulator {
     }
 }
 
-/// The state of `stddev`, by Welford's method, which stays accurate when the mean is large.
+/// The state of `stddev`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct StddevAccumulator {
-    count: f64,
-    mean: f64,
-    /// The sum of the squared distances from the mean.
-    squared_deviations: f64,
-}
+pub(super) struct StddevAccumulator(Deviations);
 
 impl WindowAccumulator for StddevAccumulator {
     fn add(&mut self, run: &WindowRowRun<'_>) {
-        each_float(&run.column.values, run.rows.clone(), |_, value| {
-            let step = value - self.mean;
-            self.count += 1.0;
-            self.mean += step / self.count;
-            self.squared_deviations += step * (value - self.mean);
-        });
+        self.0.merge(&Deviations::of(&run.column.values, run.rows.clone()));
     }
 
     fn emit(self, output: &mut AggregateOutput) {
-        output.computed(finite((self.squared_deviations / (self.count - 1.0)).sqrt()));
+        output.computed(finite(self.0.of_sample()));
     }
 }
