@@ -1,8 +1,8 @@
 //! The interface through which statements access data: the cluster map, and the reads and writes of
 //! the client library.
 //!
-//! Invariant: a source answers as [`Client`](quorate_client::Client) does. Series ascend by key, the pieces of a series are
-//! consecutive, and a stream that ends without an error is complete.
+//! Invariant: a source answers as [`Client`](quorate_client::Client) does. Series ascend by key,
+//! the pieces of a series are consecutive, and a stream that ends without an error is complete.
 
 mod cluster;
 
@@ -33,7 +33,8 @@ pub(crate) const AUTOGEN: &str = "autogen";
 /// stops the read.
 pub type Items<T> = BoxStream<'static, Result<T, Error>>;
 
-/// The data that statements read and write. [`Client`](quorate_client::Client) is the source for a cluster.
+/// The data that statements read and write. [`Client`](quorate_client::Client) is the source for a
+/// cluster.
 pub trait Source: Send + Sync + 'static {
     /// The databases, policies, measurements and fields that are known now. After a read at some
     /// level, the map is as current as [`Self::confirm`] would have made it.
@@ -48,8 +49,8 @@ pub trait Source: Send + Sync + 'static {
     /// The partial aggregates of a query, for each series, field and window.
     fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows>;
 
-    /// The aggregates of a query by group and window, as [`reduce`](quorate_client::Client::reduce) gives them. By default
-    /// they come by series.
+    /// The aggregates of a query by group and window, as [`reduce`](quorate_client::Client::reduce)
+    /// gives them. By default they come by series.
     fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
         by_series(self, query, grouping.grid_by_series().cloned())
     }

@@ -18,9 +18,10 @@ use crate::{core::ClientCore, error::QueryError};
 pub struct ReadOptions {
     /// The memory for all buffers of the read, in place of
     /// [`query_bytes`](crate::config::ClientConfig::query_bytes) and
-    /// [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes). The read then works only
-    /// while its caller waits for it. It takes more only if a single row or window is larger than
-    /// its share. [`Client::read_bytes`](crate::Client::read_bytes) returns the sensible range.
+    /// [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes). The read then works
+    /// only while its caller waits for it. It takes more only if a single row or window is larger
+    /// than its share. [`Client::read_bytes`](crate::Client::read_bytes) returns the sensible
+    /// range.
     pub bytes: Option<usize>,
     /// The canonical keys of the series whose rows or windows are read, in ascending order; empty
     /// for all. They count towards the size of the query.

@@ -272,7 +272,8 @@ impl ShardScanReader {
     /// Reads the next piece of the current series, which begins at `from`.
     async fn read_rest(&mut self, from: i64) -> Result<Option<MergedSeries>, Error> {
         let mut request = Scan { from, ..self.owners.request().clone() };
-        // A scan cannot name a series, but its tags keep most of the following ones out of the page.
+        // A scan cannot name a series, but its tags keep most of the following ones out of the
+        // page.
         if self.key.len() <= MAX_NAMED_KEY_BYTES {
             let SeriesName { measurement, tags } = SeriesName::parse(&self.key);
             let equal = |(key, value): (Vec<u8>, Vec<u8>)| TagMatch {

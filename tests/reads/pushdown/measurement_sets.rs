@@ -55,7 +55,8 @@ fn a_list_beside_live_writes_is_remembered_until_they_add_a_name() {
         let query = Query { level: Level::All, ..Query::all("db") };
         let pods = [Question { query, form: Form::Names(Listed::TagValues(vec!["pod".into()])) }];
 
-        // Each step writes a point, and says how many of the three replicas then answer from memory.
+        // Each step writes a point, and says how many of the three replicas then answer from
+        // memory.
         for (time, (pod, hits)) in (1..).zip([(1, 0.0), (2, 3.0), (99, 0.0), (99, 3.0), (3, 3.0)]) {
             world.write_all(&[sample("b", pod, time)]).await;
             let before = world.metric(HITS, "");

@@ -18,8 +18,8 @@ const WAYS: &str = "quorate_client_reads_total";
 /// Little enough that a read takes many batches, and enough for it to locate series.
 const LITTLE_MEMORY: usize = 2_400 << 10;
 
-/// Random points of 40 hosts. Most hosts report only during a few days, so many are silent at either
-/// end of the history.
+/// Random points of 40 hosts. Most hosts report only during a few days, so many are silent at
+/// either end of the history.
 fn coming_and_going(dice: &Dice, count: usize) -> Vec<Point> {
     let is_alive = |point: &Point| {
         let host: i64 = point.key().iter().map(|byte| i64::from(*byte)).sum();

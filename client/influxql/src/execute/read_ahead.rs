@@ -1,9 +1,9 @@
 //! Answers the scans of many measurements with one read.
 //!
 //! A statement is answered one measurement after another, and most measurements need the same read,
-//! called a *question* here. The statement's first question, and any that comes up a second time, is
-//! read for a set of the following measurements too. Their answers are buffered until their turn.
-//! The sets grow while their answers fit into the buffer.
+//! called a *question* here. The statement's first question, and any that comes up a second time,
+//! is read for a set of the following measurements too. Their answers are buffered until their
+//! turn. The sets grow while their answers fit into the buffer.
 //!
 //! Invariant: reading ahead never changes a result. A measurement gets a buffered answer only if
 //! that answer is complete and is for exactly the same question. If a shared read fails, the
@@ -400,8 +400,8 @@ impl SharedReadAhead {
     }
 
     /// Reads the answers to a question for a set of steps with their measurements. The first is the
-    /// current one. If the answers exceed `capacity`, it keeps the complete ones, and makes the next
-    /// set smaller.
+    /// current one. If the answers exceed `capacity`, it keeps the complete ones, and makes the
+    /// next set smaller.
     async fn read_ahead(
         &self,
         question: &mut RepeatedQuestion,

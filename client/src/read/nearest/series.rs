@@ -411,8 +411,8 @@ impl NearestSeries {
         Some(wanted)
     }
 
-    /// Returns the query of a step, and the series of each of its requests. An empty list stands for
-    /// all. Returns `None` if the batch has dropped all of the step's series.
+    /// Returns the query of a step, and the series of each of its requests. An empty list stands
+    /// for all. Returns `None` if the batch has dropped all of the step's series.
     fn plan_step(
         &self,
         batch: &Batch,

@@ -9,9 +9,9 @@
 //! - A query that the nodes evaluate, or that lists names, divides its memory limit among all its
 //!   buffers. The nodes cut long series into pieces that fit. If the limit is too small to read all
 //!   owners at once, they are read a few at a time.
-//! - The op `Scan` cuts a series by rows and not by bytes, so only the memory of its pages is limited. That
-//!   limit is `query_bytes`, but always allows one page for each owner, and one more for every
-//!   sixteen owners.
+//! - The op `Scan` cuts a series by rows and not by bytes, so only the memory of its pages is
+//!   limited. That limit is `query_bytes`, but always allows one page for each owner, and one more
+//!   for every sixteen owners.
 //! - Pages are fetched in the order in which they were requested.
 //! - All [`ReplicaPager`](super::pages::ReplicaPager) of a query share one budget.
 

@@ -92,8 +92,8 @@ pub(in crate::read) fn readers<R: UnionRequest>(
     Some(readers)
 }
 
-/// Assigns the index of each shard to as many of its preferred owners as the level requires. Returns `None` if
-/// there are too few, or if one of them is down.
+/// Assigns the index of each shard to as many of its preferred owners as the level requires.
+/// Returns `None` if there are too few, or if one of them is down.
 fn assign(shards: &[ShardReadPlan], excluded: &[NodeId]) -> Option<BTreeMap<NodeId, Vec<usize>>> {
     let core = &shards.first()?.core;
     let mut ranks = BTreeMap::new();

@@ -1,9 +1,9 @@
 //! Decides which stored series a scan reads next, in the order of their keys.
 //!
-//! By default, the walk visits all keys of the wanted measurements. If the read names its series, tests
-//! tags or wants a range of series hashes, the walk first *selects* series ids from an index. Ids
-//! are valid only within one *opening* of the shard's file, because the file may be rewritten while
-//! it is closed.
+//! By default, the walk visits all keys of the wanted measurements. If the read names its series,
+//! tests tags or wants a range of series hashes, the walk first *selects* series ids from an index.
+//! Ids are valid only within one *opening* of the shard's file, because the file may be rewritten
+//! while it is closed.
 //!
 //! Invariants: every wanted series that has an id when the walk passes its key is visited once,
 //! unless [`ActiveSeriesSearch`] has shown that it has no stored row in the time range of the read.

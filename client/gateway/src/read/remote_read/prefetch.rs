@@ -41,7 +41,8 @@ impl PrefetchedRows {
         }
     }
 
-    /// Keeps the rows of a read, and returns them by measurement. Returns `None` if they do not fit.
+    /// Keeps the rows of a read, and returns them by measurement. Returns `None` if they do not
+    /// fit.
     pub(super) async fn fetch(
         &mut self,
         mut items: Items<(Bytes, Rows)>,

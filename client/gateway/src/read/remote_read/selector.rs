@@ -394,8 +394,8 @@ struct MatchingSeriesLister<'a> {
 }
 
 impl<'a> MatchingSeriesLister<'a> {
-    /// Reads the rows of all candidate metrics into `prefetched`, and adds the metrics of each series
-    /// that has any. Returns false, and adds nothing, if the rows do not fit.
+    /// Reads the rows of all candidate metrics into `prefetched`, and adds the metrics of each
+    /// series that has any. Returns false, and adds nothing, if the rows do not fit.
     async fn add_fetched(
         &mut self,
         source: &dyn Source,

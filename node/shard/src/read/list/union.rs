@@ -1,8 +1,9 @@
 //! Lists the names (series keys, measurements, tag keys or tag values) of many shards as one sorted
 //! list without duplicates. Each name comes with the position of the first shard that has it.
 //!
-//! A shard is *settled* if it is intact, and has no deletions to purge that concern the list. Its *outline* is a small description of its stored rows that every write
-//! replaces, so it also serves to detect changes.
+//! A shard is *settled* if it is intact, and has no deletions to purge that concern the list. Its
+//! *outline* is a small description of its stored rows that every write replaces, so it also serves
+//! to detect changes.
 //!
 //! This is a k-way merge in rounds. Each shard has a [`ListingFrontier`], the name up to which it
 //! has been listed. It starts after the names that the [cache](super::name_cache) has for that
