@@ -366,6 +366,8 @@ fn a_long_read_outlasts_several_restarts_of_its_only_node() {
             count += 1;
             // Several pages apart.
             if count % 400 == 0 {
+                // A restart takes longer than a read waits for a node, so let the page arrive.
+                sleep(Duration::from_secs(1)).await;
                 cluster.crash(node, Keep::Synced);
                 cluster.restart(node).await;
             }

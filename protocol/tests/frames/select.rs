@@ -16,7 +16,7 @@ const MEASURES: &[u8] = b"\x01\x03cpu\x02\0\x02\x05\x09\x14\x01\x64\
     \x01\x04host\x02\0\x02\x03\x04\
     \x1e\0\0\x01\x08\x04gone";
 
-pub(super) fn cases() -> [Case; 10] {
+pub(super) fn cases() -> [Case; 12] {
     let shard = ShardId(7);
     let meta_index = MetaIndex(12);
     let measurement = Some("cpu".into());
