@@ -1,6 +1,8 @@
 //! A read of a set of measurements, or of all, uses the tag index and the remembered names, and
 //! answers as a walk over all series does.
 
+use quorate_client::admin::DeleteQuery;
+
 use super::*;
 
 const SELECTIONS: &str = "quorate_shard_index_selections_total";
@@ -62,6 +64,29 @@ fn a_list_beside_live_writes_is_remembered_until_they_add_a_name() {
             let before = world.metric(HITS, "");
             world.check_all(&pods).await;
             assert_eq!(world.metric(HITS, "") - before, hits, "at step {time}");
+        }
+    });
+}
+
+#[test]
+fn a_series_that_is_deleted_before_its_fold_leaves_a_remembered_list() {
+    in_world(5_322, async |world| {
+        fill(world).await;
+        let query = Query { level: Level::All, ..Query::all("db") };
+        let series = [Question { query, form: Form::Names(Listed::Series) }];
+
+        let short_lived = Point::builder("b").tag("pod", "gone").field("n", 1_i64);
+        world.write_all(&[short_lived.at(EPOCH + 9).unwrap()]).await;
+        world.check_all(&series).await;
+
+        world.client.admin().delete(&DeleteQuery::all("db").tag("pod", "gone")).await.unwrap();
+        world.model.delete("pod=gone", i64::MIN);
+        for _ in 0..10 {
+            world.check_all(&series).await;
+            for node in world.cluster.ids() {
+                world.cluster.node(node).fold().await;
+            }
+            tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         }
     });
 }

@@ -141,6 +141,11 @@ impl Access {
         fresh.first().map(|_| fresh.last())
     }
 
+    /// The last journal record that is folded.
+    pub(super) fn last_folded(&self) -> Sequence {
+        self.slot.as_ref().map(|slot| slot.fresh().applied()).unwrap_or_default()
+    }
+
     /// The outline (time range and first keys) of the stored rows, if it is known without any I/O.
     pub(super) fn known_outline(&self) -> Option<Arc<StoredOutline>> {
         self.store.open.outline(self.id)

@@ -129,6 +129,9 @@ pub(super) struct UnionMember {
     pub(super) frontier: ListingFrontier,
     /// The union has the names of the shard's fresh batches up to this journal record.
     fresh_through: AtomicU64,
+    /// The last folded record when the listing began. A fold of batches whose rows were all deleted
+    /// keeps the outline, although it removes names.
+    pub(super) last_folded: Sequence,
 }
 
 impl Clone for UnionMember {
@@ -138,6 +141,7 @@ impl Clone for UnionMember {
             slot: self.slot,
             frontier: self.frontier.clone(),
             fresh_through: self.fresh_through().0.into(),
+            last_folded: self.last_folded,
         }
     }
 }
@@ -164,6 +168,7 @@ pub(super) struct NameBatch {
     pub(super) names: Vec<Bytes>,
     /// They include those of the fresh batches up to this journal record.
     pub(super) fresh_through: Sequence,
+    pub(super) last_folded: Sequence,
     pub(super) frontier: ListingFrontier,
 }
 
@@ -216,7 +221,10 @@ impl CachedUnion {
     ) -> Option<usize> {
         let taken = self.slots();
         let (slot, replaced_bytes) = match self.member(outline) {
-            Some(member) if member.frontier == ListingFrontier::Through(round.after.clone()) => {
+            Some(member)
+                if member.frontier == ListingFrontier::Through(round.after.clone())
+                    && member.last_folded == round.last_folded =>
+            {
                 (member.slot, MEMBER_BYTES + member.frontier.bytes())
             }
             None if round.after.is_empty() => {
@@ -248,11 +256,17 @@ impl CachedUnion {
         }
 
         let frontier = round.frontier.clone();
+        let last_folded = round.last_folded;
         let earlier = union.member(outline).map(UnionMember::fresh_through);
         let fresh_through =
             earlier.unwrap_or(round.fresh_through).min(round.fresh_through).0.into();
-        let member =
-            UnionMember { outline: Arc::downgrade(outline), slot, frontier, fresh_through };
+        let member = UnionMember {
+            outline: Arc::downgrade(outline),
+            slot,
+            frontier,
+            fresh_through,
+            last_folded,
+        };
         union.members.insert(Arc::as_ptr(outline).addr(), member);
         Some(slot)
     }

@@ -11,9 +11,9 @@
 //! delivered. The names of a round go into the cache if they can, and otherwise wait here.
 //!
 //! Invariants: the list has exactly the names that the lists of its shards have. The cache answers
-//! for a shard only if the shard is settled, and if the batches that it has accepted since add no
-//! name. A round is cached only if its shard was settled, with the same outline, both before and
-//! after it.
+//! for a shard only if the shard is settled, has had no fold since, and the batches that it has
+//! accepted since add no name. A round is cached only if its shard was settled, with the same
+//! outline, both before and after it.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -174,9 +174,10 @@ fn is_up_to_date(
         last = newest;
     }
 
-    // A fold replaces the outline before it removes its batches, so no batch was missed.
-    let is_unchanged =
-        has_all && access.known_outline().is_some_and(|now| Arc::ptr_eq(outline, &now));
+    // Without a fold, no batch was missed, and none has gone.
+    let is_unchanged = has_all
+        && access.last_folded() == member.last_folded
+        && access.known_outline().is_some_and(|now| Arc::ptr_eq(outline, &now));
     if is_unchanged {
         member.confirm(last);
     }
@@ -203,6 +204,7 @@ struct ShardVisit {
     outline: Option<Arc<StoredOutline>>,
     /// The round sees the fresh batches up to this journal record, and perhaps later ones.
     fresh_through: Sequence,
+    last_folded: Sequence,
 }
 
 /// The shards of a cached union that belong to a list.
@@ -321,6 +323,7 @@ impl NameMerger {
         let share = (self.round_bytes / self.cursors.len()).max(MIN_ROUND_BYTES);
         let cursor = &mut self.cursors[index];
         cursor.is_untouched = false;
+        let last_folded = cursor.access.last_folded();
         let is_settled = cursor.access.is_settled(&self.lister.scope);
         // A name takes up to twice as much memory while it waits as in its round.
         let last_fresh = cursor.access.last_fresh();
@@ -338,7 +341,8 @@ impl NameMerger {
         cursor.round_bytes = affordable.max(share).min(self.round_bytes);
         self.lister.names = SmallestNames::new(self.delivered_through.clone(), cursor.round_bytes);
         let outline = if is_settled { cursor.access.outline()? } else { None };
-        Ok(ShardVisit { cursor: index, outline, fresh_through: last_fresh.unwrap_or_default() })
+        let fresh_through = last_fresh.unwrap_or_default();
+        Ok(ShardVisit { cursor: index, outline, fresh_through, last_folded })
     }
 
     /// Opens some of the shards that the list will read, and asks for their first pages. The round
@@ -378,7 +382,8 @@ impl NameMerger {
             _ => ListingFrontier::End,
         };
         let after = self.delivered_through.clone();
-        Ok(Some(NameBatch { after, names, fresh_through: visit.fresh_through, frontier }))
+        let ShardVisit { fresh_through, last_folded, .. } = *visit;
+        Ok(Some(NameBatch { after, names, fresh_through, last_folded, frontier }))
     }
 
     /// Advances the shard's frontier. The names of the round go into the cached union if the shard
