@@ -8,7 +8,8 @@
 //! 2. It has the nodes *locate* the series of all further periods. They answer from a cache, with
 //!    each name once, and the nearest period that has it.
 //! 3. It reads the series that are still incomplete, each from that period on. This happens in
-//!    rounds, which cover more and more periods.
+//!    rounds, which cover more and more periods. If the first round would already read most
+//!    periods whole, one read of all of them replaces the rounds.
 //!
 //! Each part is an ordinary read at the query's level, so replicas are compared and deletions
 //! applied as in any other. `series` does this for rows, and `groups` for the tables of `reduce`.
@@ -202,6 +203,25 @@ impl History {
             end += 1;
         }
         next..end
+    }
+
+    /// The periods from `first` on, if one read of them costs less than rounds that begin with
+    /// `searches`. That is so if series are short-lived, or if a limit wants most of their rows.
+    /// The nearest period has `in_nearest` series or groups.
+    fn rest_at_once(
+        &self,
+        first: usize,
+        searches: &[Range<usize>],
+        in_nearest: usize,
+    ) -> Option<Range<usize>> {
+        let mut wanted = vec![0; self.len()];
+        searches.iter().cloned().flatten().for_each(|period| wanted[period] += 1);
+
+        // No period is known to have more series than this.
+        let widest = wanted.iter().copied().fold(in_nearest, usize::max);
+        let whole = wanted.iter().filter(|count| **count > FEW_NAMES.max(widest / 2)).count();
+        let rest = self.reach(first, u32::MAX, None, self.part_bytes());
+        (rest.end == self.len() && whole > (rest.len() / 2).max(1)).then_some(rest)
     }
 
     /// Starts to list the names after `after` in the periods from `first` on.

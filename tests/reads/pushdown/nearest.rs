@@ -187,6 +187,38 @@ fn the_latest_state_takes_no_more_bytes_for_a_longer_history() {
 }
 
 #[test]
+fn short_lived_series_are_read_once_and_not_in_rounds() {
+    in_world_of(5_315, DAY, async |world| {
+        // Each day has 80 new devices, and every fourth of them reports on the next day too.
+        let reports = |device: i64| {
+            let days = (0..=i64::from(device % 4 == 0)).map(move |later| 12 - device / 80 - later);
+            days.map(move |day| reading(device, EPOCH - day * DAY + device))
+        };
+        let points: Vec<_> = (0..12 * 80).flat_map(reports).collect();
+        world.write_all(&points).await;
+
+        let meter = || Query::builder("db").measurement("meter");
+        for query in [
+            meter().newest_first().limit_per_series(5),
+            meter().limit_per_series(1),
+            meter().last_values(),
+        ] {
+            let before = world.metric(COMPARED, "");
+            world.check_all(&[Question { query: query.build().unwrap(), form: Form::Rows }]).await;
+            assert_eq!(world.metric(COMPARED, "") - before, points.len() as f64);
+        }
+
+        let reference = reference(&points).await;
+        let engine = Engine::new(world.client.clone(), Limits::default());
+        for text in
+            ["SELECT last(wh) FROM meter GROUP BY *", "SELECT first(wh) FROM meter GROUP BY device"]
+        {
+            assert_eq!(lines(&engine, text).await, lines(&reference, text).await, "{text}");
+        }
+    });
+}
+
+#[test]
 fn a_walk_through_all_pages_takes_at_most_twice_the_bytes_of_one_read() {
     in_world_of(5_311, DAY, async |world| {
         let measured = |device: &str, row: i64| {

@@ -158,13 +158,24 @@ impl NearestGroups {
     }
 
     /// Reads further periods in rounds, until each open group has a value or no period is left.
-    async fn search(&mut self, results: &mut Results) -> Result<(), Error> {
+    /// Returns true if it has instead read all groups in all periods from `first` on.
+    async fn search(&mut self, first: usize, results: &mut Results) -> Result<bool, Error> {
         let step_bytes = self.history.step_bytes();
         let mut round = 0;
         while !self.open.is_empty() {
             let keys: Vec<_> = self.open.keys().cloned().collect();
             let reach = |next: &usize| self.history.reach(*next, round, None, step_bytes);
             let searches: Vec<_> = self.open.values().map(reach).collect();
+            if round == 0
+                && let Some(periods) = self.history.rest_at_once(first, &searches, self.found.len())
+            {
+                let query = self.history.query_of(&periods);
+                let mut answer = self.read(&query, self.history.part_bytes())?;
+                while let Some((_, item)) = results.during(pin!(answer.next())).await? {
+                    results.add(&Bytes::new(), item).await;
+                }
+                return Ok(true);
+            }
 
             let mut started = VecDeque::new();
             for (periods, members) in steps(&searches) {
@@ -192,7 +203,7 @@ impl NearestGroups {
             });
             round += 1;
         }
-        Ok(())
+        Ok(false)
     }
 
     /// The queries that read at least these groups in some periods.
@@ -262,11 +273,13 @@ impl ReadStrategy<PassThroughJoin<Reduced>> for NearestGroups {
                     });
                 *next = period.min(*next);
                 if open_bytes > part_bytes / 2 {
-                    self.search(results).await?;
+                    if self.search(nearest.end, results).await? {
+                        return Ok(());
+                    }
                     open_bytes = 0;
                 }
             }
         }
-        self.search(results).await
+        self.search(nearest.end, results).await.map(drop)
     }
 }

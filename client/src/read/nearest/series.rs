@@ -317,8 +317,15 @@ impl NearestSeries {
     async fn complete(&self, batch: &mut Batch) -> Result<(), Error> {
         for round in 0.. {
             let (searches, needs) = self.searches(batch, round);
-            if searches.iter().all(Range::is_empty) {
-                break;
+            let open = searches.iter().filter(|search| !search.is_empty());
+            let Some(first) = open.map(|search| search.start).min() else { break };
+
+            // In a later round, such a read would repeat rows that some series have already.
+            let in_nearest = batch.series.iter().filter(|series| series.rows > 0).count();
+            if round == 0
+                && let Some(periods) = self.history.rest_at_once(first, &searches, in_nearest)
+            {
+                return self.complete_at_once(batch, periods, searches, &needs).await;
             }
 
             let mut started = VecDeque::new();
@@ -341,10 +348,30 @@ impl NearestSeries {
             }
 
             for (series, search) in batch.series.iter_mut().zip(searches) {
-                series.next = Some(search.end).filter(|_| !search.is_empty());
+                series.next = (!search.is_empty()).then_some(search.end);
             }
         }
         Ok(())
+    }
+
+    /// Completes all series that have a search with one read of `periods`.
+    async fn complete_at_once(
+        &self,
+        batch: &mut Batch,
+        periods: Range<usize>,
+        mut searches: Vec<Range<usize>>,
+        needs: &[usize],
+    ) -> Result<(), Error> {
+        let members: Vec<_> = (0..searches.len()).filter(|at| !searches[*at].is_empty()).collect();
+        for member in &members {
+            searches[*member] = periods.clone();
+        }
+
+        let Some((query, _)) = self.plan_step(batch, &periods, &members, needs) else {
+            return Ok(());
+        };
+        let rows = self.read(&query, Vec::new(), self.history.part_bytes())?;
+        collect(Step { periods, rows }, batch, &searches).await
     }
 
     /// For each series of the batch, the periods to read in this round, and the most rows that it
