@@ -149,6 +149,7 @@ fn the_tables_of_fields_are_what_the_types_say() {
         (["structure", "fields"], types.structures()),
         (["variant", "fields"], types.variants("Change")),
         (["definition", "fields"], types.variants("Definition")),
+        (["term", "fields"], types.variants("Term")),
         (["edit", "fields"], types.variants("Edit")),
         (["change", "fields"], types.variants("MapChange")),
     ] {
