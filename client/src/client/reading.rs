@@ -337,7 +337,7 @@ impl Client {
 
     /// Returns the sensible range of [`ReadOptions::bytes`] for a query: from the minimum that
     /// it needs, to the size above which it gets no faster. The minimum is 48 KiB for each replica
-    /// that is read. With more than 128 replicas it is about 4 MiB plus 256 bytes for each, and the
+    /// that is read. With more than 128 replicas it is about 4 MiB plus 288 bytes for each, and the
     /// read visits its shards a few at a time.
     #[doc(hidden)]
     #[must_use]

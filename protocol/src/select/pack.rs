@@ -163,17 +163,19 @@ impl Packer {
     }
 }
 
+type TimesAndColumns = (Vec<i64>, Vec<Column>);
+
 /// The rows of all series of a pack.
 #[derive(Debug)]
 struct SharedRows {
     /// The number of rows of each series.
     counts: Vec<usize>,
     encoded: Bytes,
-    decoded: OnceLock<Result<(Vec<i64>, Vec<Column>), DecodeError>>,
+    decoded: OnceLock<Result<TimesAndColumns, DecodeError>>,
 }
 
 impl SharedRows {
-    fn decode(&self) -> Result<(Vec<i64>, Vec<Column>), DecodeError> {
+    fn decode(&self) -> Result<TimesAndColumns, DecodeError> {
         let mut reader = Reader::new(&self.encoded);
         let all_times = times::decode(&mut reader, &self.counts)?;
         if all_times.iter().any(|time| !(MIN_TIME..=MAX_TIME).contains(time)) {

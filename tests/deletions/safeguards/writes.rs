@@ -145,7 +145,7 @@ fn a_read_goes_on_when_a_deletion_lands_between_its_pages() {
             .client_with(ClientConfig { read_ahead_bytes: 1, ..ClientConfig::default() })
             .await;
         // With a limit, the first pages are small.
-        let query = Query::builder("db").limit(200).newest_first().build().unwrap();
+        let query = Query::builder("db").limit(200).build().unwrap();
         let mut rows = reader.query(query).await.unwrap();
         rows.next().await.unwrap().unwrap();
         admin.admin().delete(&DeleteQuery::all("db").tag("t", "299")).await.unwrap();

@@ -53,7 +53,7 @@ const MAX_OPEN_REPLICAS: usize = 128;
 /// The minimum memory, in bytes, of a read that visits its shards a few at a time. It is a fixed
 /// amount, plus an amount to keep track of each replica.
 const SWEEP_FIXED_BYTES: usize = 4 << 20;
-const SWEEP_BYTES_PER_REPLICA: usize = 256;
+const SWEEP_BYTES_PER_REPLICA: usize = 288;
 
 /// The limits of a read that has too little memory to read all its shards at once. Such a read runs
 /// in *sweeps*: passes over the shards that visit a few at a time.

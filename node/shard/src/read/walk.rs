@@ -63,7 +63,7 @@ enum WalkSource {
     /// All keys of the measurement, or of the shard.
     Keys,
     /// The tag index is being read.
-    Selecting(MeasurementSearch),
+    Selecting(Box<MeasurementSearch>),
     /// The table of hashes is being read, to select the series in a range of hashes.
     Slicing(HashRangeSearch),
     /// The keys of the selected ids are being read.
@@ -424,7 +424,7 @@ impl WalkSource {
             return Ok((Self::Selected(known), None));
         }
         metrics::counter!("quorate_shard_index_selections_total").increment(1);
-        Ok((Self::Selecting(selection), selection_key))
+        Ok((Self::Selecting(Box::new(selection)), selection_key))
     }
 }
 

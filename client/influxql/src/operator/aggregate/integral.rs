@@ -38,7 +38,7 @@ pub(super) fn push_points(frame: &mut RowFrame, area: &Area) {
     if area.first.0 < area.last.0 {
         // Columns hold only finite floats, so an area that has overflowed has no rounding error.
         let (sum, error) = area.sum;
-        let error = Some(error).filter(|_| sum.is_finite());
+        let error = sum.is_finite().then_some(error);
         push(
             area.last.0,
             [Some(area.last.1), Some(if sum.is_finite() { sum } else { 0.0 }), error],
