@@ -34,7 +34,7 @@ const FIRST_MATCHES: usize = 64;
 pub(super) async fn answer(
     execution: &QueryExecution,
     map: &ClusterMap,
-    open: Vec<&mut PlannerLookup>,
+    mut open: Vec<&mut PlannerLookup>,
 ) -> Result<(), Error> {
     let mut names = BTreeSet::new();
     for lookup in &open {
@@ -47,6 +47,10 @@ pub(super) async fn answer(
     // the measurements in order.
     let concurrency = if names.len() > open.len() { 1 } else { MAX_CONCURRENT_LOOKUPS };
     drop(names);
+    if execution.descending {
+        open.reverse();
+    }
+
     let mut answers = Vec::new();
     for lookup in open {
         answers.push(answer_one(execution, map, lookup));
@@ -141,6 +145,12 @@ async fn tag_keys(
     measurements: &[Bytes],
     found: &mut FoundNames,
 ) -> Result<(), Error> {
+    // Shared reads expect the measurements in the order of the statement's answer.
+    let mut measurements: Vec<_> = measurements.iter().collect();
+    if execution.descending {
+        measurements.reverse();
+    }
+
     for some in measurements.chunks(MAX_CONCURRENT_LOOKUPS) {
         let mut lists = stream::SelectAll::<Items<Bytes>>::new();
         for measurement in some {
