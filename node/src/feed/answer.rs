@@ -105,10 +105,9 @@ impl ChangeFeeds {
             ));
         }
         if unique > MAX_FOLLOWED {
-            return Ok(cx.failure(
-                Code::LimitExceeded,
-                "the subscription names too many shards; help: split it",
-            ));
+            return Ok(
+                cx.failure(Code::LimitExceeded, "the subscription names too many shards; split it")
+            );
         }
 
         let filter = match condition {
