@@ -273,10 +273,11 @@ fn shards_come_together_within_what_a_query_may_have_and_end_with_their_reader()
             (cluster.net().counters().delivered_bytes - before) as usize
         };
         let idle = moved(Duration::from_secs(60)).await;
+        // A read with versions is a scan, whose pages are never smaller than `PAGE`.
         let query = Query { level: Level::One, ..Query::all("db") };
 
         // Nobody takes what comes.
-        let mut rows = client.query(query.clone()).await.unwrap();
+        let mut rows = client.query_versions(query.clone()).await.unwrap();
         let ahead = moved(Duration::from_secs(60)).await.saturating_sub(idle);
         assert!(ahead > 9 * PAGE && ahead < 12 * PAGE, "{} pages", ahead as f64 / PAGE as f64);
         let mut found = Vec::new();
@@ -289,7 +290,7 @@ fn shards_come_together_within_what_a_query_may_have_and_end_with_their_reader()
         // Pages take half a second here. Those on their way end with whom they are for.
         let slow = Link { bits_per_s: 4_000_000, ..Link::default() };
         cluster.net().set_link(slow);
-        let mut rows = client.query(query).await.unwrap();
+        let mut rows = client.query_versions(query).await.unwrap();
         assert_eq!(next(&mut rows).await.as_ref(), found.first());
         sleep(Duration::from_millis(200)).await;
         drop(rows);

@@ -188,7 +188,6 @@ fn nothing_is_read_ahead_for_who_does_not_read_beyond_what_is_said() {
     const ROWS: u64 = 1_200;
     simulated(async {
         let mut plan = Plan::of(3);
-        // Pages have 256 KiB at least.
         plan.client =
             ClientConfig { query_bytes: 1, read_ahead_bytes: 64 << 10, ..ClientConfig::default() };
         let mut cluster = Cluster::simulated_with(plan, 903).await;
@@ -211,7 +210,7 @@ fn nothing_is_read_ahead_for_who_does_not_read_beyond_what_is_said() {
         sleep(Duration::from_secs(60)).await;
         let ahead = cluster.net().counters().delivered_bytes - before - idle;
         // Two owners, of each a page that is kept, and perhaps one before it that waits.
-        assert!(ahead > 256 << 10, "{ahead} bytes: nothing was read");
+        assert!(ahead > 64 << 10, "{ahead} bytes: nothing was read");
         assert!(ahead < 4 * (300 << 10), "{ahead} bytes of some {}", 2 * ROWS * (2 << 10));
         let mut count = 0;
         while let Some(series) = rows.next().await {
