@@ -79,8 +79,13 @@ fn a_series_that_is_deleted_before_its_fold_leaves_a_remembered_list() {
         world.write_all(&[short_lived.at(EPOCH + 9).unwrap()]).await;
         world.check_all(&series).await;
 
-        world.client.admin().delete(&DeleteQuery::all("db").tag("pod", "gone")).await.unwrap();
+        // No stored row lies in this range, so the purge has nothing to do.
+        world.client.admin().delete(&DeleteQuery::all("db").range(EPOCH + 9..)).await.unwrap();
         world.model.delete("pod=gone", i64::MIN);
+        for _ in 0..10 {
+            world.check_all(&series).await;
+            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        }
         for _ in 0..10 {
             world.check_all(&series).await;
             for node in world.cluster.ids() {

@@ -92,6 +92,16 @@ impl ShardStore {
     }
 }
 
+/// Changes whenever a name of a fresh batch may have gone although the outline has stayed. That
+/// happens if a deletion covers only fresh rows, and if a fold of such rows stores nothing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Removals {
+    /// The last journal record that is folded.
+    folded: Sequence,
+    /// The newest deletion, if the shard has fresh batches.
+    deletion: Option<DeletionId>,
+}
+
 impl Access {
     pub(super) fn new(store: &Arc<StoreState>, id: ShardId) -> Result<Self, ShardError> {
         if store.is_dropped(id) {
@@ -141,9 +151,11 @@ impl Access {
         fresh.first().map(|_| fresh.last())
     }
 
-    /// The last journal record that is folded.
-    pub(super) fn last_folded(&self) -> Sequence {
-        self.slot.as_ref().map(|slot| slot.fresh().applied()).unwrap_or_default()
+    /// The latest events that may have removed names of fresh batches.
+    pub(super) fn removals(&self) -> Removals {
+        let folded = self.slot.as_ref().map(|slot| slot.fresh().applied()).unwrap_or_default();
+        let deletions = self.deletions.as_ref().filter(|_| self.last_fresh().is_some());
+        Removals { folded, deletion: deletions.map(|deletions| deletions.set.newest()) }
     }
 
     /// The outline (time range and first keys) of the stored rows, if it is known without any I/O.

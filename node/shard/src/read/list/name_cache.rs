@@ -27,7 +27,10 @@ use quorate_memory::{MutexExt, is_tight};
 use quorate_protocol::{id::Sequence, message::ListUnion, select::Listed};
 
 use crate::{
-    read::memory::{Lease, ReadMemory},
+    read::{
+        access::Removals,
+        memory::{Lease, ReadMemory},
+    },
     store::outline::StoredOutline,
 };
 
@@ -129,9 +132,8 @@ pub(super) struct UnionMember {
     pub(super) frontier: ListingFrontier,
     /// The union has the names of the shard's fresh batches up to this journal record.
     fresh_through: AtomicU64,
-    /// The last folded record when the listing began. A fold of batches whose rows were all deleted
-    /// keeps the outline, although it removes names.
-    pub(super) last_folded: Sequence,
+    /// The shard's removals when the listing began.
+    pub(super) removals: Removals,
 }
 
 impl Clone for UnionMember {
@@ -141,7 +143,7 @@ impl Clone for UnionMember {
             slot: self.slot,
             frontier: self.frontier.clone(),
             fresh_through: self.fresh_through().0.into(),
-            last_folded: self.last_folded,
+            removals: self.removals,
         }
     }
 }
@@ -168,7 +170,7 @@ pub(super) struct NameBatch {
     pub(super) names: Vec<Bytes>,
     /// They include those of the fresh batches up to this journal record.
     pub(super) fresh_through: Sequence,
-    pub(super) last_folded: Sequence,
+    pub(super) removals: Removals,
     pub(super) frontier: ListingFrontier,
 }
 
@@ -223,7 +225,7 @@ impl CachedUnion {
         let (slot, replaced_bytes) = match self.member(outline) {
             Some(member)
                 if member.frontier == ListingFrontier::Through(round.after.clone())
-                    && member.last_folded == round.last_folded =>
+                    && member.removals == round.removals =>
             {
                 (member.slot, MEMBER_BYTES + member.frontier.bytes())
             }
@@ -256,7 +258,7 @@ impl CachedUnion {
         }
 
         let frontier = round.frontier.clone();
-        let last_folded = round.last_folded;
+        let removals = round.removals;
         let earlier = union.member(outline).map(UnionMember::fresh_through);
         let fresh_through =
             earlier.unwrap_or(round.fresh_through).min(round.fresh_through).0.into();
@@ -265,7 +267,7 @@ impl CachedUnion {
             slot,
             frontier,
             fresh_through,
-            last_folded,
+            removals,
         };
         union.members.insert(Arc::as_ptr(outline).addr(), member);
         Some(slot)

@@ -11,7 +11,7 @@
 //! delivered. The names of a round go into the cache if they can, and otherwise wait here.
 //!
 //! Invariants: the list has exactly the names that the lists of its shards have. The cache answers
-//! for a shard only if the shard is settled, has had no fold since, and the batches that it has
+//! for a shard only if the shard is settled, has had no removals since, and the batches that it has
 //! accepted since add no name. A round is cached only if its shard was settled, with the same
 //! outline, both before and after it.
 
@@ -35,7 +35,7 @@ use crate::{
     StoreState,
     error::ShardError,
     read::{
-        access::Access,
+        access::{Access, Removals},
         concurrent::ConcurrentShards,
         fresh_keys::FreshKeys,
         memory::{CACHE_BYTES, Lease},
@@ -174,9 +174,9 @@ fn is_up_to_date(
         last = newest;
     }
 
-    // Without a fold, no batch was missed, and none has gone.
+    // Without a fold or a deletion, no batch was missed, and no name has gone.
     let is_unchanged = has_all
-        && access.last_folded() == member.last_folded
+        && access.removals() == member.removals
         && access.known_outline().is_some_and(|now| Arc::ptr_eq(outline, &now));
     if is_unchanged {
         member.confirm(last);
@@ -204,7 +204,7 @@ struct ShardVisit {
     outline: Option<Arc<StoredOutline>>,
     /// The round sees the fresh batches up to this journal record, and perhaps later ones.
     fresh_through: Sequence,
-    last_folded: Sequence,
+    removals: Removals,
 }
 
 /// The shards of a cached union that belong to a list.
@@ -323,7 +323,7 @@ impl NameMerger {
         let share = (self.round_bytes / self.cursors.len()).max(MIN_ROUND_BYTES);
         let cursor = &mut self.cursors[index];
         cursor.is_untouched = false;
-        let last_folded = cursor.access.last_folded();
+        let removals = cursor.access.removals();
         let is_settled = cursor.access.is_settled(&self.lister.scope);
         // A name takes up to twice as much memory while it waits as in its round.
         let last_fresh = cursor.access.last_fresh();
@@ -342,7 +342,7 @@ impl NameMerger {
         self.lister.names = SmallestNames::new(self.delivered_through.clone(), cursor.round_bytes);
         let outline = if is_settled { cursor.access.outline()? } else { None };
         let fresh_through = last_fresh.unwrap_or_default();
-        Ok(ShardVisit { cursor: index, outline, fresh_through, last_folded })
+        Ok(ShardVisit { cursor: index, outline, fresh_through, removals })
     }
 
     /// Opens some of the shards that the list will read, and asks for their first pages. The round
@@ -382,8 +382,8 @@ impl NameMerger {
             _ => ListingFrontier::End,
         };
         let after = self.delivered_through.clone();
-        let ShardVisit { fresh_through, last_folded, .. } = *visit;
-        Ok(Some(NameBatch { after, names, fresh_through, last_folded, frontier }))
+        let ShardVisit { fresh_through, removals, .. } = *visit;
+        Ok(Some(NameBatch { after, names, fresh_through, removals, frontier }))
     }
 
     /// Advances the shard's frontier. The names of the round go into the cached union if the shard
