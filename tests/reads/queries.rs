@@ -205,12 +205,13 @@ fn nothing_is_read_ahead_for_who_does_not_read_beyond_what_is_said() {
         let moved = cluster.net().counters().delivered_bytes - before;
         assert!(moved < 2 * 5 * (3 << 10), "{moved} bytes for five rows");
 
-        let mut rows = client.query(Query::all("db")).await.unwrap();
+        // A read with versions is a scan, whose pages have 256 KiB at least.
+        let mut rows = client.query_versions(Query::all("db")).await.unwrap();
         let before = cluster.net().counters().delivered_bytes;
         sleep(Duration::from_secs(60)).await;
         let ahead = cluster.net().counters().delivered_bytes - before - idle;
         // Two owners, of each a page that is kept, and perhaps one before it that waits.
-        assert!(ahead > 64 << 10, "{ahead} bytes: nothing was read");
+        assert!(ahead > 256 << 10, "{ahead} bytes: nothing was read");
         assert!(ahead < 4 * (300 << 10), "{ahead} bytes of some {}", 2 * ROWS * (2 << 10));
         let mut count = 0;
         while let Some(series) = rows.next().await {
