@@ -30,6 +30,7 @@ from .benchmarks import (
     sick_node,
     small_machine,
     subscriptions,
+    sweep,
     writes,
     years,
 )
@@ -70,6 +71,7 @@ BENCHMARKS: dict[str, Benchmark] = {
     "long-links": long_links,
     "subscriptions": subscriptions,
     "cold": cold,
+    "sweep": sweep,
 }
 RELEASE_BUILD = Path(__file__).resolve().parents[2] / "target/release/quorate"
 

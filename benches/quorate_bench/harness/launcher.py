@@ -19,7 +19,7 @@ from .gateway import PORT, Gateway
 from .meter import disk_bytes
 from .process import Process, Word, execute, retry, wait_until
 
-Settings = Mapping[str, str | int]
+Settings = Mapping[str, str | int | list[str]]
 # The kernel gives outgoing connections higher ports than these, so none takes the port of a server that restarts.
 PORTS = itertools.cycle(random.sample(range(20_000, 32_000), 2_000))
 # The largest queries of the benchmarks take minutes on a busy machine.

@@ -36,7 +36,9 @@ class VictoriaMetrics(Peer):
     remote_write, stores = "/api/v1/write", ("data/data", "data/indexdb")
 
     def words(self, changed: Settings) -> list[Word]:
-        return ["-storageDataPath=data", f"-httpListenAddr={self.listen}", "-retentionPeriod=100y"]
+        """Only the settings whose names begin with a dash are flags of VictoriaMetrics."""
+        flags = [f"{name}={value}" for name, value in changed.items() if name.startswith("-")]
+        return ["-storageDataPath=data", f"-httpListenAddr={self.listen}", "-retentionPeriod=100y", *flags]
 
     def create_database(self, name: str, clause: str = "") -> None:
         """VictoriaMetrics keeps the name of a database as a label."""
