@@ -23,7 +23,7 @@
 //! - [`priority`] decides which repairs have a guaranteed share of the node.
 //! - [`before_leaving`] copies the rows of a node before it leaves.
 //! - [`moves`] fills a new owner before it counts towards quorums, and [`image`] copies finished
-//!   shards as files.
+//!   shards as files. [`group_commit`] lets one Raft command advance many of them.
 //! - [`surplus`] deletes copies that have moved, after [`push_missing`] has sent the owners the
 //!   rows that only those copies have.
 //! - [`verify_remaining`] reads the copies that stay, before any copy is deleted.
@@ -35,6 +35,7 @@ mod bulk;
 pub(crate) mod compressed;
 pub(crate) mod damage;
 mod fetch;
+mod group_commit;
 pub(crate) mod hint_limit;
 mod image;
 mod ingest;

@@ -21,6 +21,7 @@ use quorate_tests::harness::{
 };
 use tokio::time::sleep;
 
+const WEEK: i64 = 7 * 86_400_000_000_000;
 const PAST: i64 = EPOCH - 30 * 86_400_000_000_000;
 
 /// Writes one point into a new database, and returns its shard.
@@ -76,6 +77,37 @@ fn a_finished_shard_moves_as_its_file_and_can_come_back() {
         assert_eq!(gauges.count("quorate_shard_images_installed_total"), 2);
         assert_eq!(gauges.count("quorate_shard_ingests_total"), 0);
         assert_eq!(gauges.count("quorate_shard_healing_jobs_total"), 0, "a drain has no share");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn many_small_shards_move_with_few_commands() {
+    const SHARDS: i64 = 24;
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 5).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let point = |week| Point::builder("m").field("v", week).at(PAST - week * WEEK).unwrap();
+        let points: Vec<_> = (0..SHARDS).map(point).collect();
+        write(&client, "db", &points, client.options(), &Ledger::new()).await.unwrap();
+        let original = export(&client, "db", None).await.unwrap();
+
+        let one = NodeId(1);
+        let two = cluster.join().await;
+        cluster.wait_healthy(&client, &[one, two]).await;
+        let before = client.map().index.0;
+        client.admin().wish(Wish::Drain { node: one, leave: false }).await.unwrap();
+        wait_until("the drain", async || {
+            let map = client.map();
+            map.moves.is_empty() && map.shards().all(|place| place.shard.owners == [two])
+        })
+        .await;
+
+        // Each shard takes four steps.
+        let commands = client.map().index.0 - before;
+        assert!(commands < SHARDS.cast_unsigned(), "{commands}");
+        assert_eq!(export(&client, "db", None).await.unwrap(), original);
         cluster.finish().await;
     });
 }

@@ -21,7 +21,7 @@ const MAX_MOVES_PER_NODE: u64 = 2;
 /// more of them move in each round of the leader.
 const FULL_SLOT_BYTES: u64 = 64 << 20;
 /// The smallest share of a slot, as a size.
-const MIN_SLOT_BYTES: u64 = FULL_SLOT_BYTES / 4;
+const MIN_SLOT_BYTES: u64 = FULL_SLOT_BYTES / 16;
 
 /// The slots in use on each node, as bytes for each reason of a move.
 #[derive(Default)]

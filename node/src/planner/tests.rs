@@ -317,6 +317,17 @@ fn the_time_left_counts_the_rates_of_moves_together_only_while_they_copy() {
 }
 
 #[test]
+fn the_bytes_of_small_shards_decide_how_many_move_at_a_time() {
+    for (bytes, expected) in [(1 << 20, 32), (8 << 20, 16), (32 << 20, 4)] {
+        let mut world = World::new(&[""; 4], 2, 200);
+        world.sizes.fill(bytes);
+        world.grow(&[""]);
+        world.wish(Wish::Rebalance).unwrap();
+        assert_eq!(world.next_moves().len(), expected, "shards of {bytes} bytes");
+    }
+}
+
+#[test]
 fn a_few_moves_begin_at_a_time_and_lost_copies_do_not_wait_for_others() {
     let mut world = World::new(&[""; 4], 2, 10);
     world.grow(&[""]);

@@ -15,22 +15,28 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt,
+    future::{OptionFuture, join_all},
+    stream::FuturesUnordered,
+};
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     change::Change,
     code::Code,
-    id::{NodeId, ShardId},
+    id::{Epoch, NodeId, ShardId},
     map::{ClusterMap, Move, MoveReason, MoveStep},
     message::{MoveProgress, Repaired},
 };
 use tokio::{
     sync::{Mutex as AsyncMutex, watch},
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until},
 };
 
 use super::{
-    RepairService, bulk, image,
+    RepairService, bulk,
+    group_commit::PendingSteps,
+    image,
     pause::BackoffTimer,
     rebuild::{fence, propose},
     reconcile::ReconcileError,
@@ -147,7 +153,9 @@ async fn observe(repairs: &RepairService) {
 async fn fill_all(repairs: &Arc<RepairService>) {
     let mut maps = repairs.cx.routing.changes();
     let mut running = FuturesUnordered::new();
-    // `active` has the shards with a running attempt. `tried` has those that must wait for the next
+    let mut filled = PendingSteps::new();
+    let mut proposals = FuturesUnordered::new();
+    // `active` has the shards in those three. `tried` has the shards that must wait for the next
     // poll or map.
     let mut tried = BTreeSet::new();
     let mut active = BTreeSet::new();
@@ -160,7 +168,7 @@ async fn fill_all(repairs: &Arc<RepairService>) {
         due.sort_by_key(|known| (known.reason, known.since_ns));
 
         for known in &due {
-            if active.len() < MAX_CONCURRENT
+            if running.len() < MAX_CONCURRENT
                 && !tried.contains(&known.shard)
                 && repairs.incoming_moves.with(known, |incoming| incoming.pause.is_over())
                 && active.insert(known.shard)
@@ -169,30 +177,64 @@ async fn fill_all(repairs: &Arc<RepairService>) {
             }
         }
 
+        if filled.due().is_some_and(|due| running.is_empty() || due <= Instant::now()) {
+            proposals.push(count(repairs, filled.take()));
+        }
+
+        // An attempt that ends at once must neither spin nor keep the other moves from their turn.
+        let mut end_attempt = |shard: ShardId| {
+            active.remove(&shard);
+            tried.insert(shard);
+        };
+        let linger = OptionFuture::from(filled.due().map(sleep_until));
         tokio::select! {
             biased;
-            Some(shard) = running.next() => {
-                active.remove(&shard);
-                // An attempt that ends at once must neither spin nor keep the other moves from
-                // their turn.
-                tried.insert(shard);
-            }
+            Some((known, epoch)) = running.next() => match epoch {
+                Some(epoch) => filled.push((known, epoch)),
+                None => end_attempt(known.shard),
+            },
+            Some(shards) = proposals.next() => shards.into_iter().for_each(end_attempt),
+            Some(()) = linger => {}
             changed = maps.changed() => if changed.is_err() { return } else { tried.clear() },
             () = sleep(POLL_INTERVAL), if !due.is_empty() => tried.clear(),
         }
     }
 }
 
-/// Advances a move until it has to wait or is over. Returns its shard.
-async fn attempt(repairs: &Arc<RepairService>, known: Move) -> ShardId {
-    tokio::select! {
+/// Advances a move until it has to wait or is over. If this node may now count for quorums, it also
+/// returns the epoch in which that was found.
+async fn attempt(repairs: &Arc<RepairService>, known: Move) -> (Move, Option<Epoch>) {
+    let epoch = tokio::select! {
         biased;
-        () = ended(repairs, &known) => {}
+        () = ended(repairs, &known) => None,
         result = repairs.on_behalf_of(repairs.cx.node, known.shard, advance(repairs, &known)) => {
-            repairs.incoming_moves.with(&known, |incoming| incoming.waits_for = result.err());
+            let waits_for = result.as_ref().err().cloned();
+            repairs.incoming_moves.with(&known, |incoming| incoming.waits_for = waits_for);
+            result.ok().flatten()
+        }
+    };
+    (known, epoch)
+}
+
+/// Asks the cluster to make this node an owner of the filled shards. Returns those shards.
+async fn count(repairs: &RepairService, filled: Vec<(Move, Epoch)>) -> Vec<ShardId> {
+    let map = Arc::clone(&repairs.cx.routing.current().map);
+    let running = filled.iter().filter(|(known, _)| is_filling(&map, known));
+    let shards: Vec<_> =
+        running.map(|(known, epoch)| (known.shard, *epoch, repairs.cx.node)).collect();
+
+    if !shards.is_empty()
+        && let Err(failure) = propose(&repairs.cx, Change::CountMoves { shards }).await
+    {
+        let why = format!("{}: {}", failure.code, failure.detail);
+        for (known, _) in &filled {
+            repairs.incoming_moves.with(known, |incoming| {
+                incoming.waits_for = Some(why.clone());
+                incoming.pause.begin();
+            });
         }
     }
-    known.shard
+    filled.into_iter().map(|(known, _)| known.shard).collect()
 }
 
 /// Returns when a move is past its first step, or was cancelled.
@@ -207,8 +249,8 @@ fn is_filling(map: &ClusterMap, known: &Move) -> bool {
     now.is_some_and(|now| (now.to, now.since_ns) == (known.to, known.since_ns))
 }
 
-/// Fills the shard, and asks to count for its quorums. An error says what the move is waiting for.
-async fn advance(repairs: &Arc<RepairService>, known: &Move) -> Result<(), String> {
+/// Fills the shard, and fences its owners. An error says what the move is waiting for.
+async fn advance(repairs: &Arc<RepairService>, known: &Move) -> Result<Option<Epoch>, String> {
     if repairs.membership.freshness.is_old() {
         return Err("the data directory of the destination node is an old copy".to_owned());
     }
@@ -232,7 +274,7 @@ async fn advance(repairs: &Arc<RepairService>, known: &Move) -> Result<(), Strin
         repairs.incoming_moves.with(known, |incoming| incoming.waits_for = None);
         copy(repairs, known).await?;
     }
-    count(repairs, known)
+    fence_owners(repairs, known)
         .await
         .inspect_err(|_| repairs.incoming_moves.with(known, |incoming| incoming.pause.begin()))
 }
@@ -328,10 +370,11 @@ async fn add_pass_totals<T>(
     result
 }
 
-/// Fences the owners, and asks the cluster to make this node one of them.
-async fn count(repairs: &Arc<RepairService>, known: &Move) -> Result<(), String> {
+/// Fences the owners. Returns the epoch in which this node may become one of them, or `None` if the
+/// shard is gone.
+async fn fence_owners(repairs: &Arc<RepairService>, known: &Move) -> Result<Option<Epoch>, String> {
     let snapshot = repairs.cx.routing.current();
-    let Some(place) = snapshot.shard(known.shard) else { return Ok(()) };
+    let Some(place) = snapshot.shard(known.shard) else { return Ok(None) };
     let index = snapshot.map.index;
     let fences = place
         .owners
@@ -353,10 +396,7 @@ async fn count(repairs: &Arc<RepairService>, known: &Move) -> Result<(), String>
             known.shard
         ));
     }
-
-    let shards = vec![(known.shard, place.epoch, repairs.cx.node)];
-    let proposed = propose(&repairs.cx, Change::CountMoves { shards }).await;
-    proposed.map(drop).map_err(|failure| format!("{}: {}", failure.code, failure.detail))
+    Ok(Some(place.epoch))
 }
 
 /// Checks that enough owners answer. An additional owner makes the quorum larger, so only the

@@ -2,8 +2,8 @@
 //! owner was added or removed. Moving a shard to another node relies on the same procedure.
 //!
 //! The map lists the shards that need this as *not whole*. Each is repaired in a *round*: one owner
-//! gathers the rows of the other owners, and they then pull from it. Finally, one Raft command
-//! records that all participants agree. The map and the live connections decide which owner
+//! gathers the rows of the other owners, and they then pull from it. Finally, a Raft command
+//! records for many shards at once that all participants agree. The map and the live connections decide which owner
 //! gathers. No progress is stored, because a round is idempotent: after an interruption, the next
 //! round finds most of the work done. Only an operator can accept the loss of data that existed
 //! only on lost copies.
@@ -21,11 +21,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
+use futures_util::future::join;
 use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
@@ -36,10 +38,13 @@ use quorate_protocol::{
 use quorate_transport::backoff::Backoff;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout_at},
 };
 
-use super::{RepairService, RepairTask, ask_for_repair, bulk, hint_limit::RepairPacing, image};
+use super::{
+    RepairService, RepairTask, ask_for_repair, bulk, group_commit::PendingSteps,
+    hint_limit::RepairPacing, image,
+};
 use crate::{
     context::{NodeContext, reach},
     marks::{Mark, MarkReason},
@@ -130,7 +135,7 @@ enum RoundError {
 /// the node stops.
 pub(crate) async fn run_rebuilds(repairs: Arc<RepairService>) {
     let mut maps = repairs.cx.routing.changes();
-    let mut postponed: BTreeMap<(ShardId, Epoch), RebuildRetry> = BTreeMap::new();
+    let mut postponed = Postponed::new();
     loop {
         maps.borrow_and_update();
         let map = Arc::clone(&repairs.cx.routing.current().map);
@@ -140,70 +145,16 @@ pub(crate) async fn run_rebuilds(repairs: Arc<RepairService>) {
             postponed.retain(|key, _| keys.contains(key));
         }
 
-        let mut left = jobs.len();
-        repairs.refill.left(left);
-        // The first shard that has too few owners because one was up but failed, with the reason.
-        let mut stuck = None;
-        for job in jobs {
-            let last = postponed.get(&job.key());
-            if let Some(last) = last.filter(|last| Instant::now() < last.until) {
-                if let Some(why) = &last.why {
-                    stuck.get_or_insert((job.shard, why.clone()));
-                }
-                continue;
-            }
+        let pass = RebuildPass {
+            repairs: &repairs,
+            map: &map,
+            postponed: &mut postponed,
+            agreements: PendingSteps::new(),
+            left: jobs.len(),
+            stuck: None,
+        };
+        pass.run(&jobs).await;
 
-            let progress = repairs.refill.progress();
-            let attempt = RebuildAttempt {
-                repairs: &repairs,
-                map: &map,
-                work: &job,
-                progress,
-                accepts_loss: false,
-                why: None,
-            };
-            let result = repairs.on_behalf_of(repairs.cx.node, job.shard, attempt.run()).await;
-
-            let mut backoff =
-                last.map_or(Backoff::new(RETRY_PAUSE, MAX_DISAGREE_BACKOFF), |last| last.backoff);
-            if let Err(
-                why @ (RoundError::TooFewOwners { why: Some(_), .. } | RoundError::Failed(_)),
-            ) = &result
-            {
-                repairs.incoming_moves.note_wait(&map, job.shard, why.to_string(), backoff.peek());
-            }
-
-            match result {
-                Ok(()) => {
-                    left -= 1;
-                    repairs.refill.done();
-                }
-                // Without a reason, no comparison has failed: owners are only missing. That needs
-                // no backoff.
-                Err(RoundError::TooFewOwners { why: None, .. }) => {}
-                Err(why @ RoundError::TooFewOwners { .. }) => {
-                    let until = Instant::now() + backoff.step();
-                    let why = why.to_string();
-                    stuck.get_or_insert((job.shard, why.clone()));
-                    postponed.insert(job.key(), RebuildRetry { until, backoff, why: Some(why) });
-                }
-                Err(RoundError::OwnersChanged) => {}
-                Err(why) => {
-                    tracing::debug!(
-                        shard = %job.shard,
-                        %why,
-                        "a shard is not fully replicated yet"
-                    );
-                    // The attempt may have read the whole shard before it failed, for example for
-                    // lack of a leader.
-                    let until = Instant::now() + backoff.step().min(MAX_FAILURE_BACKOFF);
-                    postponed.insert(job.key(), RebuildRetry { until, backoff, why: None });
-                }
-            }
-        }
-
-        repairs.refill.left(left);
-        repairs.refill.stuck(stuck);
         let map = Arc::clone(&repairs.cx.routing.current().map);
         let has_open_work = !map.not_whole.is_empty() || !map.moves.is_empty();
         tokio::select! {
@@ -211,6 +162,118 @@ pub(crate) async fn run_rebuilds(repairs: Arc<RepairService>) {
             changed = maps.changed() => if changed.is_err() { return },
             () = sleep(RETRY_PAUSE), if has_open_work => {}
         }
+    }
+}
+
+type Postponed = BTreeMap<(ShardId, Epoch), RebuildRetry>;
+
+/// One pass over the shards that this node must bring in sync.
+struct RebuildPass<'a> {
+    repairs: &'a Arc<RepairService>,
+    map: &'a ClusterMap,
+    postponed: &'a mut Postponed,
+    /// The shards whose replicas agree, with those replicas.
+    agreements: PendingSteps<((ShardId, Epoch), Vec<NodeId>)>,
+    /// The number of shards that the map does not have as whole yet.
+    left: usize,
+    /// The first shard that has too few owners because one was up but failed, with the reason.
+    stuck: Option<(ShardId, String)>,
+}
+
+impl RebuildPass<'_> {
+    async fn run(mut self, jobs: &[RebuildJob]) {
+        let refill = &self.repairs.refill;
+        refill.left(self.left);
+
+        for job in jobs {
+            let last = self.postponed.get(&job.key());
+            if let Some(last) = last.filter(|last| Instant::now() < last.until) {
+                if let Some(why) = &last.why {
+                    self.stuck.get_or_insert((job.shard, why.clone()));
+                }
+                continue;
+            }
+
+            match self.attempt(job).await {
+                Ok(agreed) => {
+                    self.agreements.push((job.key(), agreed));
+                    refill.done();
+                }
+                Err(error) => self.postpone(job.key(), &error),
+            }
+        }
+
+        self.record_agreements().await;
+        refill.left(self.left);
+        refill.stuck(self.stuck);
+    }
+
+    /// Reconciles a shard. If that takes long, the earlier agreements are recorded meanwhile.
+    async fn attempt(&mut self, job: &RebuildJob) -> Result<Vec<NodeId>, RoundError> {
+        let Self { repairs, map, .. } = *self;
+        let progress = repairs.refill.progress();
+        let attempt =
+            RebuildAttempt { repairs, map, work: job, progress, accepts_loss: false, why: None };
+
+        let due = self.agreements.due();
+        let mut attempt = pin!(repairs.on_behalf_of(repairs.cx.node, job.shard, attempt.run()));
+        let Some(due) = due else { return attempt.await };
+        match timeout_at(due, &mut attempt).await {
+            Ok(result) => result,
+            Err(_) => join(attempt, self.record_agreements()).await.0,
+        }
+    }
+
+    /// Proposes the agreements, with one command for each set of replicas.
+    async fn record_agreements(&mut self) {
+        let mut by_replicas = BTreeMap::<_, Vec<_>>::new();
+        for (shard, agreed) in self.agreements.take() {
+            by_replicas.entry(agreed).or_default().push(shard);
+        }
+
+        for (agreed, shards) in by_replicas {
+            let change = Change::Whole { shards: shards.clone(), agreed, confirmed: false };
+            match propose(&self.repairs.cx, change).await {
+                Ok(_) => self.left -= shards.len(),
+                // The command may have taken effect for some shards. The next pass omits those.
+                Err(failure) => {
+                    let error = RoundError::Failed(failure.detail);
+                    for shard in shards {
+                        self.postpone(shard, &error);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Decides when a shard is tried again after a failure.
+    fn postpone(&mut self, key: (ShardId, Epoch), error: &RoundError) {
+        let (shard, _) = key;
+        let mut backoff = match self.postponed.get(&key) {
+            Some(last) => last.backoff,
+            None => Backoff::new(RETRY_PAUSE, MAX_DISAGREE_BACKOFF),
+        };
+        if matches!(error, RoundError::TooFewOwners { why: Some(_), .. } | RoundError::Failed(_)) {
+            let why = error.to_string();
+            self.repairs.incoming_moves.note_wait(self.map, shard, why, backoff.peek());
+        }
+
+        let (pause, why) = match error {
+            // Without a reason, no comparison has failed: owners are only missing. That needs no
+            // backoff.
+            RoundError::TooFewOwners { why: None, .. } | RoundError::OwnersChanged => return,
+            RoundError::TooFewOwners { .. } => {
+                self.stuck.get_or_insert((shard, error.to_string()));
+                (backoff.step(), Some(error.to_string()))
+            }
+            // The attempt may have read the whole shard before it failed, for example for lack of a
+            // leader.
+            why => {
+                tracing::debug!(%shard, %why, "a shard is not fully replicated yet");
+                (backoff.step().min(MAX_FAILURE_BACKOFF), None)
+            }
+        };
+        self.postponed.insert(key, RebuildRetry { until: Instant::now() + pause, backoff, why });
     }
 }
 
@@ -251,10 +314,12 @@ pub(crate) async fn accept(
 
     let attempt =
         RebuildAttempt { repairs, map: &map, work: &work, progress, accepts_loss: true, why: None };
-    attempt
-        .run()
-        .await
-        .map_err(|why| repairs.cx.failure(Code::NotReady, format!("shard {shard}: {why}")))
+    let not_ready =
+        |why: String| repairs.cx.failure(Code::NotReady, format!("shard {shard}: {why}"));
+    let agreed = attempt.run().await.map_err(|why| not_ready(why.to_string()))?;
+
+    let change = Change::Whole { shards: vec![work.key()], agreed, confirmed: true };
+    propose(&repairs.cx, change).await.map(drop).map_err(|failure| not_ready(failure.detail))
 }
 
 /// Lists the shards whose replicas this node must bring in sync. Shards in the middle of a move
@@ -316,9 +381,9 @@ struct RebuildAttempt<'a> {
 }
 
 impl RebuildAttempt<'_> {
-    /// Pulls the rows of the other owners, lets those owners pull from this node, and records in
-    /// the metadata that the replicas agree.
-    async fn run(mut self) -> Result<(), RoundError> {
+    /// Pulls the rows of the other owners, and lets those owners pull from this node. Returns the
+    /// replicas that agree, which the caller records in the metadata.
+    async fn run(mut self) -> Result<Vec<NodeId>, RoundError> {
         let repairs = self.repairs;
         let work = self.work;
         let epoch = repairs.cx.routing.current().shard(work.shard).map(|place| place.epoch);
@@ -363,10 +428,7 @@ impl RebuildAttempt<'_> {
         }
 
         self.mark_others(&agreed).await?;
-        let shards = vec![(work.shard, work.epoch)];
-        let change = Change::Whole { shards, agreed, confirmed: self.accepts_loss };
-        let done = propose(&repairs.cx, change).await;
-        done.map(drop).map_err(|failure| RoundError::Failed(failure.detail))
+        Ok(agreed)
     }
 
     /// Fences the owners: waits until each has finished the writes that it admitted under older

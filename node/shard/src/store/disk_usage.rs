@@ -1,13 +1,13 @@
 //! The space that the files of shards take, as `du` counts it.
 //!
-//! Invariant: the size of a shard is remembered only while the shard is closed and its runs stay
+//! Invariant: the size of a shard is remembered only while nothing writes to it and its runs stay
 //! the same. So a node with thousands of finished shards looks only at the few that change.
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 
 use quorate_protocol::boxed;
 
-use super::slot::ShardStateSlot;
+use super::slot::{RestingState, ShardStateSlot};
 use crate::{ShardStore, StoreState, counters::ShardSize};
 
 /// The unit of `st_blocks`.
@@ -36,16 +36,22 @@ impl ShardStore {
 impl StoreState {
     /// The bytes of a shard's directory. This call blocks.
     pub(crate) fn disk_bytes(&self, slot: &ShardStateSlot) -> u64 {
-        // The cached size is used, and a new one is kept, only while the shard is closed and no
-        // compaction runs. That is checked again after the measurement.
-        let is_resting = || !self.open.is_open(slot.id) && !slot.is_merging();
-        let state = is_resting().then(|| slot.stored());
+        let state = self.resting_state(slot);
         if let Some((_, bytes)) = slot.on_disk().filter(|(known, _)| Some(*known) == state) {
             return bytes;
         }
+
         let bytes = bytes_below(&self.open.path(slot.id));
-        *slot.on_disk() = state.filter(|_| is_resting()).map(|state| (state, bytes));
+        let unchanged = state.filter(|_| self.resting_state(slot) == state);
+        *slot.on_disk() = unchanged.map(|state| (state, bytes));
         bytes
+    }
+
+    /// What determines the size of a shard's files, unless a fold or a compaction may be changing it.
+    fn resting_state(&self, slot: &ShardStateSlot) -> Option<RestingState> {
+        let is_open = self.open.is_open(slot.id);
+        let may_fold = is_open && slot.fresh().first().is_some();
+        (!may_fold && !slot.is_merging()).then(|| RestingState { stored: slot.stored(), is_open })
     }
 }
 

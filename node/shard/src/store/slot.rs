@@ -56,7 +56,7 @@ pub(crate) struct ShardStateSlot {
     verified_copy: Mutex<Option<VerifiedCopy>>,
     /// The size of the shard's files, with the state of its stored data when they were measured;
     /// see [`super::disk_usage`].
-    on_disk: Mutex<Option<(StoredSize, u64)>>,
+    on_disk: Mutex<Option<(RestingState, u64)>>,
     /// The deleted data that the last purge has found and not freed yet.
     unpurged: Mutex<Unpurged>,
     /// Why the last purge has failed, if it has.
@@ -68,6 +68,13 @@ pub(crate) struct ShardStateSlot {
     fresh_hashes: Mutex<FreshHashes>,
     /// Grows with each batch, block and transaction that a fold or a compaction finishes.
     progress: AtomicU64,
+}
+
+/// The state of a shard that nothing writes to. Its files keep their size while this stays equal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RestingState {
+    pub(super) stored: StoredSize,
+    pub(super) is_open: bool,
 }
 
 /// The exclusive right to compact a shard.
@@ -273,7 +280,7 @@ impl ShardStateSlot {
         self.verified_copy.locked()
     }
 
-    pub(super) fn on_disk(&self) -> MutexGuard<'_, Option<(StoredSize, u64)>> {
+    pub(super) fn on_disk(&self) -> MutexGuard<'_, Option<(RestingState, u64)>> {
         self.on_disk.locked()
     }
 
