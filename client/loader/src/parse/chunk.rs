@@ -90,7 +90,7 @@ impl LineChunk {
 }
 
 pub(crate) fn newlines(text: &[u8]) -> usize {
-    text.iter().filter(|byte| **byte == b'\n').count()
+    memchr::memchr_iter(b'\n', text).count()
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@
 
 use std::{ops::Range, sync::Arc};
 
+use memchr::memchr3;
 use quorate_protocol::text::{BYTE_ORDER_MARK, has_plain_lines, move_line};
 
 use super::{
@@ -91,10 +92,15 @@ impl ChunkCutter {
 
     fn scan(&mut self) {
         self.skip_overlong();
+        if self.scanned_bytes == self.line_ends.last().copied().unwrap_or(0) {
+            self.skip_plain_lines();
+        }
+
         while let Some(byte) = self.byte_at(self.scanned_bytes) {
             self.scanned_bytes += 1;
             if self.scanner.ends(byte) {
                 self.line_ends.push(self.scanned_bytes);
+                self.skip_plain_lines();
             }
 
             let begin = self.line_ends.last().copied().unwrap_or(0);
@@ -107,6 +113,29 @@ impl ChunkCutter {
             if self.scanned_bytes - begin > MAX_LINE || self.scanner.is_stray() {
                 self.end_unclosed_line(begin);
             }
+        }
+    }
+
+    /// Ends the next lines without the scanner, as long as they have no byte that could hide or
+    /// replace a newline. The scanner must be at the beginning of a line.
+    fn skip_plain_lines(&mut self) {
+        let special = match self.scanner {
+            LineEndScanner::Lines(_) => b'\\',
+            LineEndScanner::Rows(_) => b'\r',
+        };
+        loop {
+            let rest = self.buffer.get(self.scanned_bytes..).unwrap_or_default();
+            let Some(at) = memchr3(b'\n', b'"', special, rest) else { return };
+            let length = match rest.get(at..) {
+                Some([b'\n', ..]) => at + 1,
+                Some([b'\r', b'\n', ..]) => at + 2,
+                _ => return,
+            };
+            if length > MAX_LINE {
+                return;
+            }
+            self.scanned_bytes += length;
+            self.line_ends.push(self.scanned_bytes);
         }
     }
 

@@ -7,7 +7,7 @@
 use std::fmt;
 
 use chrono::{
-    NaiveDate, NaiveDateTime, NaiveTime, TimeDelta,
+    DateTime, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta,
     format::{Item, StrftimeItems},
 };
 use quorate_protocol::line::Precision;
@@ -169,6 +169,10 @@ impl CsvTimeParser {
     /// Parses a time without a pattern: a date (year first, or day first with dots), then a clock
     /// time, then a zone.
     fn infer(&self, text: &str) -> Result<PossibleInstants, TimeError> {
+        if let Ok(time) = DateTime::parse_from_rfc3339(text) {
+            return Ok([time.to_utc(); 2]);
+        }
+
         let unclear = || {
             TimeError::with_advice(
                 format!("the time {text:?} is ambiguous or in an unknown format"),
@@ -236,21 +240,23 @@ fn number(text: &str, unit: Precision) -> Result<Option<i64>, String> {
 /// Whether digits look like a date from 1970 to 2099: 20240131, or 2024013123 up to 20240131235959
 /// with a clock time.
 fn is_date(digits: &str) -> bool {
+    let is_number = digits.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_number || !matches!(digits.len(), 8 | 10 | 12 | 14) {
+        return false;
+    }
+
     let component =
         |range| digits.get(range).and_then(|component: &str| component.parse().ok()).unwrap_or(0);
     let year = component(0..4);
     let month = component(4..6);
     let day = component(6..8);
-    matches!(digits.len(), 8 | 10 | 12 | 14)
-        && digits.bytes().all(|byte| byte.is_ascii_digit())
-        && (1970..2100).contains(&year)
-        && NaiveDate::from_ymd_opt(year as i32, month, day).is_some()
+    (1970..2100).contains(&year) && NaiveDate::from_ymd_opt(year as i32, month, day).is_some()
 }
 
 fn date(text: &str) -> Option<NaiveDate> {
     let separator = text.find(['-', '/', '.']).and_then(|at| text.get(at..=at))?;
-    let components: Vec<&str> = text.split(separator).collect();
-    let [first, month, last] = components[..] else { return None };
+    let (first, rest) = text.split_once(separator)?;
+    let (month, last) = rest.split_once(separator)?;
     let number = |text: &str| text.parse::<u32>().ok().filter(|_| text.len() <= 4);
     let (year, day) = match (first.len(), last.len()) {
         (4, _) => (first, last),
@@ -275,9 +281,7 @@ fn parse_time_of_day(day: NaiveDate, text: &str) -> Option<NaiveDateTime> {
     if let Some(rest) = text.strip_prefix("24:") {
         return end_of_day(parse_time_of_day(day, &format!("00:{rest}"))?);
     }
-    let text = text.replace(',', ".");
-    let read = |form: &&str| NaiveTime::parse_from_str(&text, form).ok();
-    ["%H:%M:%S%.f", "%H:%M"].iter().find_map(read).map(|time| day.and_time(time))
+    text.replace(',', ".").parse().ok().map(|time| day.and_time(time))
 }
 
 #[cfg(test)]
