@@ -19,7 +19,8 @@ use quorate_protocol::{
 /// The tag that lists the escaped labels of a series.
 pub(crate) const MARKER: &[u8] = b"__escaped__";
 
-type EscapedTag<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
+/// The key and the value of a tag or of a label.
+pub(crate) type EscapedTag<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
 /// The series of a measurement that has these labels.
 #[inline]
@@ -81,13 +82,13 @@ fn encode(text: &[u8], also: impl Fn(usize, u8) -> bool) -> Vec<u8> {
 }
 
 /// The labels that were stored as these tags.
-pub(crate) fn labels(mut tags: Vec<(Vec<u8>, Vec<u8>)>) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let Some(marker) = tags.iter().position(|(key, _)| key == MARKER) else { return tags };
+pub(crate) fn labels(mut tags: Vec<EscapedTag<'_>>) -> Vec<EscapedTag<'_>> {
+    let Some(marker) = tags.iter().position(|(key, _)| **key == *MARKER) else { return tags };
     let (_, list) = tags.remove(marker);
     let escaped: HashSet<&[u8]> = list.split(|byte| *byte == b',').collect();
     for (key, value) in tags.iter_mut().filter(|(key, _)| escaped.contains(&key[..])) {
-        *key = decode(key);
-        *value = decode(value);
+        *key = decode(key).into();
+        *value = decode(value).into();
     }
     tags
 }
@@ -117,8 +118,9 @@ mod tests {
     }
 
     fn restore(key: &str) -> BTreeMap<String, String> {
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        let restored = labels(SeriesName::parse(key.as_bytes()).tags);
+        let text = |bytes: Cow<'_, [u8]>| String::from_utf8(bytes.into_owned()).unwrap();
+        let tags = SeriesName::parse(key.as_bytes()).tags.into_iter();
+        let restored = labels(tags.map(|(key, value)| (key.into(), value.into())).collect());
         restored.into_iter().map(|(name, value)| (text(name), text(value))).collect()
     }
 

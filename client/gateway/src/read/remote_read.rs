@@ -7,7 +7,7 @@
 //! `func="series"`, the response has only the labels of the series that have samples.
 //!
 //! Reading order: `message` defines the protobuf messages, `naming` turns fields and tags into
-//! metrics and labels, and `matcher` tests those labels. `selector` reads one selector from the
+//! metrics and `labels`, and `matcher` tests those labels. `selector` reads one selector from the
 //! cluster, `values` turns its rows into samples, `totals` adds up its deltas, and `order` sorts
 //! its series. `samples` encodes the series as a single response, `chunks` encodes them for
 //! streaming, and `resume` streams them. `buffer` accounts for the encoded bytes. `overlaps` keeps
@@ -43,6 +43,7 @@ use crate::{
 mod buffer;
 mod chunks;
 pub(crate) mod fuzzing;
+mod labels;
 mod matcher;
 mod message;
 mod naming;

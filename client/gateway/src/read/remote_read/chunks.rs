@@ -9,13 +9,13 @@
 //! Invariants: every value keeps its 64 bits. A frame has one series, and is smaller than the 50 MB
 //! that Prometheus accepts by default.
 
-use bytes::Bytes;
 use prost::Message;
 use quorate_influxql::{Budget, Error};
 
 use super::{
     buffer::{ResponseBuffer, first_field, varint},
-    message::{ChunkedReadResponse, ChunkedSeries, PromChunk, PromSample, PromSeries, XOR, pieces},
+    labels::SortKey,
+    message::{ChunkedReadResponse, ChunkedSeries, PromChunk, PromSample, XOR, pieces},
 };
 
 /// The samples of a full chunk, as in Prometheus's own storage.
@@ -23,26 +23,29 @@ const CHUNK_SAMPLES: usize = 120;
 /// The most samples of a frame, each of which takes less than 20 bytes. Prometheus treats every
 /// frame as a separate series, so a series continues in another frame only where it must.
 const FRAME_SAMPLES: usize = 20_000 * CHUNK_SAMPLES;
+/// The space that a chunk reserves for each sample, which saves growing it step by step.
+const USUAL_SAMPLE_BYTES: usize = 8;
 /// The samples that are encoded between two pauses.
 const STEP_SAMPLES: usize = 32 * CHUNK_SAMPLES;
 /// The short codes for the change of an interval: the prefix, the bits of the prefix, and the bits
 /// of the change.
 const INTERVAL_CODES: [(u64, u32, u32); 3] = [(0b10, 2, 14), (0b110, 3, 17), (0b1110, 4, 20)];
 
-/// The frames of a series that answers the query at this position.
-pub(super) async fn frames(
+/// Appends the frames of a series that answers the query at this position.
+pub(super) async fn append_frames(
     query: usize,
-    series: PromSeries,
+    labels: &SortKey,
+    samples: &[PromSample],
     budget: &Budget,
-) -> Result<Bytes, Error> {
-    let mut out = ResponseBuffer::new(budget);
+    out: &mut ResponseBuffer,
+) -> Result<(), Error> {
     let mut body = ResponseBuffer::new(budget);
-    let labels = ChunkedSeries { labels: series.labels, chunks: Vec::new() };
+    let labels = labels.encode();
     let tail = ChunkedReadResponse { series: None, query: query as u64 }.encode_to_vec();
 
-    for samples in pieces(&series.samples, FRAME_SAMPLES) {
+    for samples in pieces(samples, FRAME_SAMPLES) {
         body.clear();
-        body.encode(&labels).await?;
+        body.push(&labels).await?;
         for (step, samples) in samples.chunks(STEP_SAMPLES).enumerate() {
             if step > 0 {
                 budget.pause().await;
@@ -64,13 +67,14 @@ pub(super) async fn frames(
             out.push(piece).await?;
         }
     }
-    Ok(out.into_bytes())
+    Ok(())
 }
 
 /// Encodes samples as one XOR chunk. Returns `None` if there are no samples.
 fn chunk(samples: &[PromSample]) -> Option<PromChunk> {
     let (first, rest) = samples.split_first()?;
     let mut encoder = XorChunkEncoder::default();
+    encoder.bytes.reserve(USUAL_SAMPLE_BYTES * (samples.len() + 2));
     encoder.write_bits(samples.len() as u64, 16);
     // The first time is zigzag-encoded.
     encoder.put_varint(((first.time << 1) ^ (first.time >> 63)).cast_unsigned());

@@ -11,7 +11,8 @@ use quorate_influxql::{Error, Held, Pattern};
 use quorate_protocol::select::Condition;
 
 use super::{
-    message::{LabelMatcher, PromLabel},
+    labels::Labels,
+    message::LabelMatcher,
     naming::{self, ReaderGeneration},
 };
 use crate::encoding::escape;
@@ -68,9 +69,8 @@ impl CompiledMatcher {
         is_found != self.is_negated
     }
 
-    pub(super) fn accepts_series(&self, labels: &[PromLabel]) -> bool {
-        let label = labels.iter().find(|label| label.name == self.name);
-        self.accepts(label.map_or("", |label| &label.value))
+    pub(super) fn accepts_series(&self, labels: &Labels<'_>) -> bool {
+        self.accepts(labels.get(&self.name).unwrap_or_default())
     }
 
     /// All values that the matcher accepts, if it lists them.

@@ -13,7 +13,8 @@
 //!   Prometheus reject the whole response.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    borrow::Cow,
+    collections::{HashMap, HashSet},
     sync::Arc,
 };
 
@@ -25,12 +26,12 @@ use quorate_influxql::{
 };
 use quorate_protocol::{
     map::{Field, Measurement, Schema},
-    point::key::SeriesName,
+    point::key::{tags_of, unescaped_tag},
 };
 
-use super::{message::PromLabel, values::FieldSemantics};
+use super::{labels::Labels, message::PromLabel, values::FieldSemantics};
 use crate::{
-    encoding::escape,
+    encoding::escape::{self, EscapedTag},
     write::prometheus::{BITS_FIELD, FIELD, NAME, NAMELESS},
 };
 
@@ -63,13 +64,6 @@ pub(super) enum SeriesOrigin {
 }
 
 impl SeriesOrigin {
-    /// Remote write stores the metric's name both as the measurement and as the tag `__name__`, and
-    /// has a special measurement for samples without a name.
-    pub(super) fn of(series: &SeriesName) -> Self {
-        let is_named = series.tag(NAME) == Some(&series.measurement[..]);
-        if is_named || series.measurement == NAMELESS { Self::RemoteWrite } else { Self::Other }
-    }
-
     fn keeps_names(self, reader: ReaderGeneration) -> bool {
         self == Self::RemoteWrite && reader == ReaderGeneration::Current
     }
@@ -233,36 +227,48 @@ fn metric(
 }
 
 /// The labels that the metrics of a series share.
-#[derive(Debug, Default)]
-pub(super) struct SharedLabels {
+#[derive(Debug)]
+pub(super) struct SharedLabels<'k> {
+    pub(super) origin: SeriesOrigin,
     /// The values of tags that get the same name are joined by semicolons.
-    pub(super) values: BTreeMap<String, String>,
+    pub(super) values: Labels<'k>,
     /// The stored keys of the labels whose names differ from them, joined in the same way.
-    pub(super) renamed_keys: BTreeMap<String, String>,
+    pub(super) renamed_keys: Labels<'k>,
 }
 
-impl SharedLabels {
+impl<'k> SharedLabels<'k> {
+    /// Turns the tags of the series with this key into labels. `measurement` is unescaped.
+    pub(super) fn of(key: &'k [u8], measurement: &[u8], reader: ReaderGeneration) -> Self {
+        let unescaped = |(key, value)| (unescaped_tag(key), unescaped_tag(value));
+        let tags: Vec<_> = tags_of(key).map(unescaped).collect();
+        let is_own_name = |(key, value): &EscapedTag<'_>| **key == *NAME && **value == *measurement;
+
+        // Remote write stores the metric's name both as the measurement and as the tag `__name__`,
+        // and has a special measurement for samples without a name.
+        let is_remote_write = tags.iter().any(is_own_name) || measurement == NAMELESS;
+        let origin = if is_remote_write { SeriesOrigin::RemoteWrite } else { SeriesOrigin::Other };
+
+        let mut values = Labels::with_capacity(tags.len());
+        let mut renamed_keys = Labels::default();
+        for (key, value) in escape::labels(tags).into_iter().filter(|tag| !is_own_name(tag)) {
+            let is_kept = *key != *NAME && (origin.keeps_names(reader) || is_classic_label(&key));
+            if is_kept && str::from_utf8(&key).is_ok() {
+                values.add(lossy(key), lossy(value));
+                continue;
+            }
+
+            let name = if is_kept { text(&key) } else { label_name(&key) };
+            renamed_keys.add(name.clone(), lossy(key));
+            values.add(name, lossy(value));
+        }
+        Self { origin, values, renamed_keys }
+    }
+
     /// Names a stored metric of this series with its renamed tags, as in `disk:used,host.name`.
     pub(super) fn stored_as(&self, metric: &FieldMetric, measurement: &[u8]) -> String {
-        self.renamed_keys.values().fold(metric.stored_as(measurement), |name, key| name + "," + key)
+        let keys = self.renamed_keys.iter().map(|(_, key)| key);
+        keys.fold(metric.stored_as(measurement), |name, key| name + "," + key)
     }
-}
-
-/// Turns the tags of a series into labels.
-pub(super) fn shared_labels(series: SeriesName, reader: ReaderGeneration) -> SharedLabels {
-    let keeps_names = SeriesOrigin::of(&series).keeps_names(reader);
-    let mut labels = SharedLabels::default();
-    for (key, value) in escape::labels(series.tags) {
-        if key == NAME && value == series.measurement {
-            continue;
-        }
-        let name = if keeps_names && key != NAME { text(&key) } else { label_name(&key) };
-        if name.as_bytes() != key {
-            add(&mut labels.renamed_keys, name.clone(), &text(&key));
-        }
-        add(&mut labels.values, name, &text(&value));
-    }
-    labels
 }
 
 impl FieldMetric {
@@ -286,24 +292,21 @@ impl FieldMetric {
     }
 
     /// All labels of this metric in a series that has these shared labels.
-    pub(super) fn labels(&self, mut labels: BTreeMap<String, String>) -> Vec<PromLabel> {
+    pub(super) fn labels<'a>(&'a self, mut labels: Labels<'a>) -> Labels<'a> {
         if !self.name.is_empty() {
-            labels.insert(NAME_LABEL.to_owned(), self.name.clone());
+            labels.add(NAME_LABEL, &self.name);
         }
         if let Some(bound_label) = &self.bound_label {
-            add(&mut labels, bound_label.name.clone(), &bound_label.value);
+            labels.add(&bound_label.name, &bound_label.value);
         }
-        labels.into_iter().map(|(name, value)| PromLabel { name, value }).collect()
+        labels
     }
 }
 
-/// Adds a label. If the name exists already, the values are joined by a semicolon.
-pub(super) fn add(labels: &mut BTreeMap<String, String>, name: String, value: &str) {
-    let joined = labels.entry(name).or_default();
-    if !joined.is_empty() {
-        joined.push(';');
-    }
-    joined.push_str(value);
+/// Whether a tag's key is a classic name as it is.
+fn is_classic_label(key: &[u8]) -> bool {
+    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+    key.iter().all(is_allowed) && !key.first().is_some_and(u8::is_ascii_digit)
 }
 
 /// The classic name of the label for a tag.
@@ -353,4 +356,12 @@ fn code_point_name(name: &[u8]) -> Option<String> {
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Like [`text`], without a copy of borrowed UTF-8.
+fn lossy(bytes: Cow<'_, [u8]>) -> Cow<'_, str> {
+    match bytes {
+        Cow::Borrowed(bytes) => String::from_utf8_lossy(bytes),
+        Cow::Owned(bytes) => text(&bytes).into(),
+    }
 }

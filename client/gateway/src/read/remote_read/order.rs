@@ -17,7 +17,8 @@ use quorate_client::read::Rows;
 use quorate_influxql::{Budget, Error, Held};
 
 use super::{
-    message::{PromLabel, PromSample, PromSeries},
+    labels::SortKey,
+    message::PromSample,
     naming::FieldMetric,
     totals::{DeltaEvaluation, DeltaSample},
     values::{FieldSemantics, SampleOrDelta},
@@ -32,31 +33,6 @@ const FEED_BYTES: usize = 16 + 2 * size_of::<SourceField>();
 const DELTAS_BYTES: usize = 96;
 /// The memory of a scan, in addition to its name and the labels of its first series.
 const SCAN_BYTES: usize = 1 << 10;
-
-/// The labels of a series as bytes that sort as the labels do. Each byte of UTF-8 is raised by one,
-/// so that a zero can end each name and each value.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct SortKey(Box<[u8]>);
-
-impl SortKey {
-    pub(super) fn of(labels: &[PromLabel]) -> Self {
-        let texts = || labels.iter().flat_map(|label| [&label.name, &label.value]);
-        let mut key = Vec::with_capacity(texts().map(|text| text.len() + 1).sum());
-        for text in texts() {
-            key.extend(text.bytes().map(|byte| byte + 1));
-            key.push(0);
-        }
-        Self(key.into())
-    }
-
-    fn labels(&self) -> Vec<PromLabel> {
-        let mut texts = self.0.split(|byte| *byte == 0).map(|raised| {
-            String::from_utf8(raised.iter().map(|byte| byte - 1).collect()).unwrap_or_default()
-        });
-        std::iter::from_fn(|| Some(PromLabel { name: texts.next()?, value: texts.next()? }))
-            .collect()
-    }
-}
 
 /// The memory of an allocation. The allocator rounds its size up.
 const fn allocation_bytes(bytes: usize) -> usize {
@@ -139,7 +115,7 @@ impl SeriesListing {
         if self.sorter.only_labels {
             let LabelOrderSorter { series, held, .. } = &mut self.sorter;
             if !series.contains_key(&labels) {
-                held.reserve(held.bytes() + SERIES_BYTES + allocation_bytes(labels.0.len()))
+                held.reserve(held.bytes() + SERIES_BYTES + allocation_bytes(labels.bytes()))
                     .await?;
             }
             return self.sorter.slot(labels).map(drop);
@@ -148,9 +124,9 @@ impl SeriesListing {
         let LabelOrderSorter { scans, held, .. } = &mut self.sorter;
         let positions = self.positions.entry(measurement.clone()).or_default();
         let position = positions.get(&metric.name).copied();
-        let scan_bytes = position.map_or(SCAN_BYTES + metric.name.len() + labels.0.len(), |_| 0);
+        let scan_bytes = position.map_or(SCAN_BYTES + metric.name.len() + labels.bytes(), |_| 0);
         let bytes =
-            SERIES_BYTES + FEED_BYTES + allocation_bytes(labels.0.len() + key.len()) + scan_bytes;
+            SERIES_BYTES + FEED_BYTES + allocation_bytes(labels.bytes() + key.len()) + scan_bytes;
         held.reserve(held.bytes() + bytes).await?;
 
         let position = position.unwrap_or_else(|| {
@@ -301,7 +277,7 @@ impl LabelOrderSorter {
     }
 
     /// The next series, if it is complete. A read of samples skips series that have none.
-    pub(super) async fn pop(&mut self) -> Result<Option<(SortKey, PromSeries)>, Error> {
+    pub(super) async fn pop(&mut self) -> Result<Option<(SortKey, Vec<PromSample>)>, Error> {
         self.held.set(self.held.bytes() - std::mem::take(&mut self.returned_bytes))?;
         while let Some(next) =
             self.series.first_entry().filter(|entry| self.slots[*entry.get()].open_sources == 0)
@@ -315,8 +291,7 @@ impl LabelOrderSorter {
             }
             if self.only_labels || !samples.is_empty() {
                 self.returned_bytes = samples.capacity() * size_of::<PromSample>();
-                let labels = key.labels();
-                return Ok(Some((key, PromSeries { labels, samples })));
+                return Ok(Some((key, samples)));
             }
             self.budget.pause().await;
         }

@@ -11,14 +11,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use quorate_client::{Query, read::SeriesName};
+use quorate_client::Query;
 use quorate_influxql::{Budget, Error, Held, source::Source};
-use quorate_protocol::select::Grid;
+use quorate_protocol::{
+    point::key::{measurement_of, unescape_measurement},
+    select::Grid,
+};
 
 use super::{
-    message::PromLabel,
-    naming::{self, FieldMetric, ReaderGeneration, SeriesOrigin, SharedLabels},
-    order::SortKey,
+    labels::{Labels, SortKey},
+    naming::{FieldMetric, ReaderGeneration, SharedLabels},
 };
 
 /// The label that tells overlapping series apart. Its value is from [`SharedLabels::stored_as`].
@@ -55,19 +57,19 @@ pub(super) struct TagSpellings {
 
 impl TagSpellings {
     /// Notes the labels of a series. The series of a measurement must follow each other.
-    pub(super) fn note(&mut self, measurement: &Bytes, labels: &SharedLabels) {
+    pub(super) fn note(&mut self, measurement: &Bytes, labels: &SharedLabels<'_>) {
         if self.measurement != *measurement {
             self.measurement = measurement.clone();
             self.keys.clear();
         }
 
         // Every renamed label has an underscore.
-        for label in labels.values.keys().filter(|label| label.contains('_')) {
+        for (label, _) in labels.values.iter().filter(|(label, _)| label.contains('_')) {
             let key = labels.renamed_keys.get(label).unwrap_or(label);
             match self.keys.get(label) {
                 Some(first) if first == key => {}
                 Some(_) => _ = self.mixed.insert(measurement.clone()),
-                None => _ = self.keys.insert(label.clone(), key.clone()),
+                None => _ = self.keys.insert(label.to_owned(), key.to_owned()),
             }
         }
     }
@@ -116,19 +118,17 @@ impl SameNamedSeries {
 
         let mut all = source.windows(query, Grid::WHOLE);
         while let Some(series) = all.try_next().await? {
-            let name = SeriesName::parse(&series.key);
-            let measurement = name.measurement.clone();
-            let origin = SeriesOrigin::of(&name);
-            let shared = naming::shared_labels(name, reader);
+            let measurement = unescape_measurement(measurement_of(&series.key));
+            let shared = SharedLabels::of(&series.key, &measurement, reader);
 
-            for metric in metrics.iter().filter(|metric| metric.origin == origin) {
+            for metric in metrics.iter().filter(|metric| metric.origin == shared.origin) {
                 let fields = series.fields.iter().filter(|field| field.name == metric.field);
                 for (_, partial) in fields.flat_map(|field| &field.windows) {
                     let stored_as = shared.stored_as(metric, &measurement);
                     let bytes = SERIES_BYTES + series.key.len() + 2 * stored_as.len();
                     self.held.reserve(self.held.bytes() + bytes).await?;
 
-                    let labels = SortKey::of(&metric.labels(shared.values.clone()));
+                    let labels = SortKey::of(&metric.labels(shared.values.borrowed()));
                     let span =
                         SampleSpan { stored_as, first: partial.first.0, last: partial.last.0 };
                     self.spans.entry(labels).or_default().push(span);
@@ -139,7 +139,7 @@ impl SameNamedSeries {
     }
 
     /// Whether different stored metrics have samples with these labels at overlapping times.
-    pub(super) fn overlap(&self, labels: &[PromLabel]) -> bool {
+    pub(super) fn overlap(&self, labels: &Labels<'_>) -> bool {
         if self.spans.is_empty() {
             return false;
         }

@@ -25,13 +25,16 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
+    buffer::ResponseBuffer,
     chunks,
-    order::SortKey,
+    labels::SortKey,
     selector::{SelectorRead, SeriesSelector},
 };
 
 /// How long the first read of an answer may stay unread.
 const MIN_UNREAD_TIMEOUT: Duration = Duration::from_millis(50);
+/// The frames of short series are passed on together, once they have this many bytes.
+const PIECE_BYTES: usize = 8 << 10;
 
 /// The progress of a response.
 #[derive(Clone, Debug, Default)]
@@ -44,7 +47,7 @@ struct ResponsePosition {
     samples: usize,
 }
 
-/// The frames of each series, with the position after them.
+/// The frames of some series, with the position after them.
 type FrameStream = Items<(Bytes, ResponsePosition)>;
 
 /// A read whose next series has not been requested yet, and the time since which it has waited.
@@ -190,27 +193,33 @@ struct ResponseRead {
 impl ResponseRead {
     async fn next(&mut self) -> Result<Option<(Bytes, ResponsePosition)>, Error> {
         let Self { selectors, source, budget, position, selector_read } = self;
-        while let Some(selector) = selectors.get(position.selector) {
+        let mut frames = ResponseBuffer::new(budget);
+        while frames.as_ref().len() < PIECE_BYTES
+            && let Some(selector) = selectors.get(position.selector)
+        {
             let reading = match selector_read {
                 Some(reading) => reading,
                 None => {
-                    let after = position.last.take();
+                    let after = position.last.clone();
                     selector_read
                         .insert(selector.read(Arc::clone(source), budget.clone(), after).await?)
                 }
             };
-            if let Some((key, series)) = reading.next().await? {
-                position.series += 1;
-                position.samples += series.samples.len();
-                let frames = chunks::frames(position.selector, series, budget).await?;
-                return Ok(Some((
-                    frames,
-                    ResponsePosition { last: Some(key), ..position.clone() },
-                )));
-            }
-            *selector_read = None;
-            position.selector += 1;
+            let Some((labels, samples)) = reading.next().await? else {
+                *selector_read = None;
+                position.selector += 1;
+                position.last = None;
+                continue;
+            };
+
+            chunks::append_frames(position.selector, &labels, &samples, budget, &mut frames)
+                .await?;
+            position.series += 1;
+            position.samples += samples.len();
+            position.last = Some(labels);
         }
-        Ok(None)
+
+        let has_frames = !frames.as_ref().is_empty();
+        Ok(has_frames.then(|| (frames.into_bytes(), position.clone())))
     }
 }

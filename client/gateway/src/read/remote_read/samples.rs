@@ -14,7 +14,8 @@ use quorate_influxql::{Budget, Error, source::Source};
 
 use super::{
     buffer::{ResponseBuffer, first_field, varint},
-    message::{PromSeries, pieces},
+    labels::SortKey,
+    message::{PromSample, PromSeries, pieces},
     selector::SeriesSelector,
 };
 
@@ -34,8 +35,8 @@ pub(super) async fn answer(
         let mut reading = selector.read(Arc::clone(&source), budget.clone(), None).await?;
         let first = compressor.compressed_blocks.len();
         let mut length = 0;
-        while let Some((_, series)) = reading.next().await? {
-            length += compressor.add(series).await?;
+        while let Some((labels, samples)) = reading.next().await? {
+            length += compressor.add(&labels, samples).await?;
         }
 
         // The length of this selector's result is known only now. Compress it as a block of its
@@ -71,11 +72,15 @@ impl SnappyCompressor {
     }
 
     /// Adds a series of a `QueryResult`, and returns its encoded size.
-    async fn add(&mut self, series: PromSeries) -> Result<usize, Error> {
-        let length = series.encoded_len();
+    async fn add(&mut self, labels: &SortKey, samples: Vec<PromSample>) -> Result<usize, Error> {
+        let labels = labels.encode();
+        let series = PromSeries { labels: Vec::new(), samples };
+        let length = labels.len() + series.encoded_len();
         let head = first_field(length);
         self.uncompressed.push(&head).await?;
-        let mut piece = PromSeries { labels: series.labels, samples: Vec::new() };
+        self.uncompressed.push(&labels).await?;
+
+        let mut piece = PromSeries::default();
         for samples in pieces(&series.samples, STEP_SAMPLES) {
             piece.samples.extend_from_slice(samples);
             self.uncompressed.encode(&piece).await?;

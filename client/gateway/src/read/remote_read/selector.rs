@@ -18,10 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use quorate_client::{
-    Query,
-    read::{Rows, SeriesName},
-};
+use quorate_client::{Query, read::Rows};
 use quorate_influxql::{
     Budget, Error, Held, SeriesFilter,
     source::{self, Items, Source},
@@ -33,10 +30,11 @@ use quorate_protocol::{
 };
 
 use super::{
+    labels::SortKey,
     matcher::CompiledMatcher,
-    message::{PromSeries, ReadHints, ReadQuery},
-    naming::{self, FieldMetric, NAME_LABEL, ReaderGeneration, SeriesOrigin},
-    order::{LabelOrderSorter, SeriesListing, SortKey},
+    message::{PromSample, ReadHints, ReadQuery},
+    naming::{self, FieldMetric, NAME_LABEL, ReaderGeneration, SharedLabels},
+    order::{LabelOrderSorter, SeriesListing},
     overlaps::{self, STORED_AS, SameNamedSeries, TagSpellings},
     prefetch::{MeasurementRows, PrefetchedRows},
     totals::DeltaEvaluation,
@@ -360,10 +358,9 @@ impl SeriesSelector {
         let among = large.iter().find_map(|matcher| matcher.stored_values(keys));
         let reader = self.reader;
         let mut filter = SeriesFilter::new(move |key| {
-            let labels = naming::shared_labels(SeriesName::parse(key), reader).values;
-            large.iter().all(|matcher| {
-                matcher.accepts(labels.get(&matcher.name).map_or("", String::as_str))
-            })
+            let measurement = unescape_measurement(measurement_of(key));
+            let labels = SharedLabels::of(key, &measurement, reader).values;
+            large.iter().all(|matcher| matcher.accepts_series(&labels))
         });
         if let Some((key, values)) = among {
             filter = filter.among(key, values);
@@ -479,14 +476,12 @@ impl<'a> MatchingSeriesLister<'a> {
             return Ok(None);
         };
 
-        let series = SeriesName::parse(key);
-        let origin = SeriesOrigin::of(&series);
-        let shared = naming::shared_labels(series, self.selector.reader);
+        let shared = SharedLabels::of(key, measurement, self.selector.reader);
         self.spellings.note(measurement, &shared);
 
         let (present, mut lacking): (Vec<&FieldMetric>, Vec<&FieldMetric>) = metrics
             .iter()
-            .filter(|metric| metric.origin == origin)
+            .filter(|metric| metric.origin == shared.origin)
             .partition(|metric| has(&metric.field));
 
         if !lacking.is_empty() {
@@ -497,14 +492,10 @@ impl<'a> MatchingSeriesLister<'a> {
         }
 
         for metric in present {
-            let mut labels = metric.labels(shared.values.clone());
+            let mut labels = metric.labels(shared.values.borrowed());
             if self.same_named.overlap(&labels) {
-                let mut apart = shared.values.clone();
-                naming::add(
-                    &mut apart,
-                    STORED_AS.to_owned(),
-                    &shared.stored_as(metric, measurement),
-                );
+                let mut apart = shared.values.borrowed();
+                apart.add(STORED_AS, shared.stored_as(metric, measurement));
                 labels = metric.labels(apart);
             }
 
@@ -572,7 +563,7 @@ enum ScanRows {
 
 impl SelectorRead {
     /// The next series of the answer. Its samples count as memory of the query until the next call.
-    pub(super) async fn next(&mut self) -> Result<Option<(SortKey, PromSeries)>, Error> {
+    pub(super) async fn next(&mut self) -> Result<Option<(SortKey, Vec<PromSample>)>, Error> {
         loop {
             self.budget.pause().await;
             if let Some(series) = self.sorter.pop().await? {

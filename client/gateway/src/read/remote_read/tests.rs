@@ -14,7 +14,8 @@ use quorate_protocol::{
 
 use self::decode::Decoded;
 use super::{
-    message::{LabelMatcher, PromLabel, ReadHints, ReadQuery},
+    labels::Labels,
+    message::{LabelMatcher, ReadHints, ReadQuery},
     *,
 };
 use crate::encoding::escape;
@@ -463,8 +464,11 @@ proptest! {
         for matcher in &asked {
             let matcher = compiled(*matcher, reader);
             expected.retain(|(labels, _)| {
-                let labels: Vec<_> = labels.iter().cloned().map(|(name, value)| PromLabel { name, value }).collect();
-                matcher.accepts_series(&labels)
+                let mut series = Labels::default();
+                for (name, value) in labels {
+                    series.add(name, value);
+                }
+                matcher.accepts_series(&series)
             });
         }
         prop_assert_eq!(read(&memory, &asked, reader), expected);

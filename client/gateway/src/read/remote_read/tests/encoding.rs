@@ -8,8 +8,10 @@ use quorate_influxql::{Governor, Limits};
 
 use super::{
     super::{
-        chunks::frames,
-        message::{PromLabel, PromSample, PromSeries},
+        buffer::ResponseBuffer,
+        chunks::append_frames,
+        labels::{Labels, SortKey},
+        message::PromSample,
     },
     STALE, decode,
 };
@@ -22,12 +24,17 @@ c5018830225f0ac2010a0d0a085f5f6e616d655f5f12016d0a080a036a6f6212016112a6010880d0
 fffffe000023e2be43c8800759c0";
 
 fn encode(samples: &[(i64, u64)]) -> Vec<u8> {
-    let label = |(name, value): (&str, &str)| PromLabel { name: name.into(), value: value.into() };
-    let labels = [("__name__", "m"), ("job", "a")].map(label).into();
-    let samples = samples.iter().map(|&(time, bits)| PromSample { bits, time }).collect();
+    let mut labels = Labels::default();
+    labels.add("__name__", "m");
+    labels.add("job", "a");
+    let labels = SortKey::of(&labels);
+    let samples: Vec<_> = samples.iter().map(|&(time, bits)| PromSample { bits, time }).collect();
+
     let budget = Governor::new(Limits::default()).budget();
+    let mut frames = ResponseBuffer::new(&budget);
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    runtime.block_on(frames(0, PromSeries { labels, samples }, &budget)).unwrap().to_vec()
+    runtime.block_on(append_frames(0, &labels, &samples, &budget, &mut frames)).unwrap();
+    frames.as_ref().to_vec()
 }
 
 #[test]
