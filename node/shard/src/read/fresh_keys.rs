@@ -9,7 +9,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use quorate_protocol::{batch::EncodedMeasurement, id::Sequence};
+use quorate_protocol::{batch::EncodedMeasurement, id::Sequence, point::key::unescaped_tag};
 
 use super::{
     access::Access,
@@ -25,6 +25,15 @@ use crate::{
     request::scope::ScanScope,
 };
 
+/// How much of each series key a pass needs. The less it is, the less is decoded.
+pub(super) enum KeyDetail {
+    /// The escaped names of measurements, as if they were series without tags.
+    Measurement,
+    /// The tags with these unescaped keys, or all tags, as if each were a series of its own.
+    Tags(Vec<Bytes>),
+    Whole,
+}
+
 /// A pass over the fresh keys.
 pub(super) struct FreshKeys {
     index: Arc<FreshIndex>,
@@ -33,7 +42,7 @@ pub(super) struct FreshKeys {
     /// The batches that are left to read one by one.
     others: Vec<Arc<FreshBatch>>,
     visited: VisitedSeriesLists,
-    only_measurements: bool,
+    detail: KeyDetail,
     /// Whether the pass may still flush (fold) batches to the shard's file instead of decoding
     /// them.
     may_fold: bool,
@@ -62,7 +71,8 @@ impl FreshKeys {
 
         let visited = VisitedSeriesLists::default();
         let may_fold = !only_measurements;
-        Ok(Self { index, indexed, others, visited, only_measurements, may_fold })
+        let detail = if only_measurements { KeyDetail::Measurement } else { KeyDetail::Whole };
+        Ok(Self { index, indexed, others, visited, detail, may_fold })
     }
 
     /// A pass over the batches after a journal record, and the record of the last of them. Returns
@@ -71,6 +81,7 @@ impl FreshKeys {
         access: &Access,
         after: Sequence,
         max_bytes: u64,
+        detail: KeyDetail,
     ) -> Option<(Self, Sequence)> {
         let all_times = i64::MIN..i64::MAX;
         let (mut others, index) =
@@ -80,14 +91,7 @@ impl FreshKeys {
         let bytes: u64 = others.iter().map(|entry| entry.bytes()).sum();
 
         let visited = VisitedSeriesLists::default();
-        let keys = Self {
-            index,
-            indexed: None,
-            others,
-            visited,
-            only_measurements: false,
-            may_fold: false,
-        };
+        let keys = Self { index, indexed: None, others, visited, detail, may_fold: false };
         (bytes <= max_bytes).then_some((keys, last))
     }
 
@@ -161,18 +165,43 @@ impl FreshKeys {
                 each(key);
             }
         };
-        if self.only_measurements {
-            return entry.batch.measurement_names().unwrap_or_default().into_iter().for_each(offer);
-        }
         let large = FreshBatch::large(&access.store.config);
-        for measurement in entry.measurements(scope.measurement.as_deref(), large) {
-            let keys = self.visited.keys(&measurement);
-            entry.count_decoded(keys.len() as u64);
-            for (key, _) in &keys {
-                offer(key);
+        let wanted = scope.measurement.as_deref();
+        match &self.detail {
+            KeyDetail::Measurement => {
+                entry.batch.measurement_names().unwrap_or_default().into_iter().for_each(offer);
+            }
+            KeyDetail::Tags(tags) => {
+                let blocks: Vec<_> = match wanted {
+                    Some(name) => entry.block(name).into_iter().collect(),
+                    None => entry.batch.blocks().collect(),
+                };
+                for measurement in blocks.iter().filter_map(|block| entry.measurement(block, large))
+                {
+                    offer_tags(&measurement, tags, &mut offer);
+                }
+            }
+            KeyDetail::Whole => {
+                for measurement in entry.measurements(wanted, large) {
+                    let keys = self.visited.keys(&measurement);
+                    entry.count_decoded(keys.len() as u64);
+                    for (key, _) in &keys {
+                        offer(key);
+                    }
+                }
             }
         }
     }
+}
+
+/// Calls `offer` with a key for each value of these tags, or of all tags if there are none.
+fn offer_tags(measurement: &EncodedMeasurement, tags: &[Bytes], offer: &mut impl FnMut(&[u8])) {
+    let is_wanted =
+        |key: &[u8]| tags.is_empty() || tags.iter().any(|tag| **tag == *unescaped_tag(key));
+    let name = measurement.series().measurement();
+    let _ = measurement.for_each_tag(is_wanted, |key, value| {
+        offer(&[name, b",", key, b"=", value].concat());
+    });
 }
 
 /// The hashes of some encoded lists of series that a pass has visited. Most batches repeat a list.

@@ -28,7 +28,7 @@ use self::{names::SmallestNames, survivors::SurvivingSeries};
 use super::{
     access::{Access, ShardSnapshot},
     first_pages::{self, FirstPage},
-    fresh_keys::FreshKeys,
+    fresh_keys::{FreshKeys, KeyDetail},
     paged::{PagedRead, ResultPage, StepOutput, SteppedRead},
     scanner::ShardScanner,
     walk::{SeriesWalk, VisitOutcome, WalkPosition},
@@ -166,6 +166,16 @@ impl NameLister {
             listed,
             names,
             source: None,
+        }
+    }
+
+    /// The part of a series key that gives its names, and decides the condition.
+    fn key_detail(&self) -> KeyDetail {
+        match &self.listed {
+            Listed::Measurements if self.uses_postings => KeyDetail::Measurement,
+            Listed::TagKeys if self.uses_postings => KeyDetail::Tags(Vec::new()),
+            Listed::TagValues(tags) if self.uses_postings => KeyDetail::Tags(tags.clone()),
+            _ => KeyDetail::Whole,
         }
     }
 

@@ -131,6 +131,25 @@ fn lists_that_exceed_the_cache_are_complete_and_leave_it_within_its_memory() {
 }
 
 #[test]
+fn a_remembered_list_gets_the_tags_of_later_batches() {
+    let dir = scratch();
+    let store = open(Config::default(), dir.path());
+    let mut journal = Journal::default();
+    let tagged = |key, value| Point::builder("m").tag(key, value).field("v", 1.0).at(1).unwrap();
+    journal.append(&store, ShardId(1), batch_in(ShardId(1), &[tagged("a b", "known")]));
+    fold(&store, ShardId(1)).unwrap();
+
+    let lists = [Listed::TagKeys, Listed::TagValues(vec!["a b".into()]), Listed::TagValues(vec![])];
+    for (key, value) in [("a b", "known"), ("a b", "known"), ("a b", "x,y"), ("other", "z")] {
+        journal.append(&store, ShardId(1), batch_in(ShardId(1), &[tagged(key, value)]));
+        for listed in lists.clone() {
+            let asked = Asked { measurement: None, condition: Condition::default(), listed };
+            assert_eq!(asked.union(&store, &[1], 4_096), asked.shard_by_shard(&store, &[1]));
+        }
+    }
+}
+
+#[test]
 fn a_shard_keeps_the_names_that_another_shard_has_brought_into_the_cache() {
     let dir = scratch();
     let store = open(Config::default(), dir.path());

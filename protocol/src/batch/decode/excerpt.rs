@@ -189,6 +189,43 @@ impl EncodedMeasurement {
         Ok(Vec::new())
     }
 
+    /// Calls `each` with the key and the value of every tag that a series has, if `is_wanted`
+    /// accepts its key. Both are escaped. This builds no series keys.
+    ///
+    /// # Errors
+    /// The series break a rule of the format.
+    #[doc(hidden)]
+    pub fn for_each_tag(
+        &self,
+        is_wanted: impl Fn(&[u8]) -> bool,
+        mut each: impl FnMut(&[u8], &[u8]),
+    ) -> Result<(), DecodeError> {
+        let reader = &mut Reader::new(&self.block[self.tags.clone()]);
+        for _ in 0..reader.varint()? {
+            let key = reader.bytes()?;
+            let count = reader.count(2)?;
+            let mut values = reader.clone();
+            for _ in 0..count {
+                reader.bytes()?;
+            }
+            if !is_wanted(key) {
+                packed::check(reader, self.series)?;
+                continue;
+            }
+
+            // The format allows a value that no series has.
+            let mut used = packed::decode(reader, self.series)?;
+            used.sort_unstable();
+            for index in 1..=count as i64 {
+                let value = values.bytes()?;
+                if used.binary_search(&index).is_ok() {
+                    each(key, value);
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// The canonical keys of some series. `positions` are their ascending indices in the
     /// measurement's list of series.
     ///
@@ -268,13 +305,15 @@ impl EncodedMeasurement {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
     use crate::{
         batch::{Batch, Column, PartHeader, Selection, encode_part},
         id::FieldId,
-        point::Point,
+        point::{Point, key::tags_of},
     };
 
     /// A part whose second measurement has these rows, each as its host and its value.
@@ -335,6 +374,25 @@ mod tests {
         }
 
         #[test]
+        fn the_listed_tags_are_those_of_the_series(
+            rows in vec((0_u8..150, any::<i64>()), 1..400),
+            only_host: bool,
+        ) {
+            let part = part(&rows, false);
+            let is_wanted = |key: &[u8]| !only_host || key == b"host";
+            let whole = part.decode().unwrap().measurements.remove(1);
+            let tags = whole.series.iter().flat_map(|series| tags_of(&series.key));
+            let expected: BTreeSet<_> =
+                tags.filter(|(key, _)| is_wanted(key)).map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
+
+            let block = Bytes::copy_from_slice(part.block(b"m").unwrap());
+            let mut found = BTreeSet::new();
+            let note = |key: &[u8], value: &[u8]| _ = found.insert((key.to_vec(), value.to_vec()));
+            EncodedMeasurement::new(block).unwrap().for_each_tag(is_wanted, note).unwrap();
+            prop_assert_eq!(found, expected);
+        }
+
+        #[test]
         fn a_damaged_measurement_is_refused_or_can_be_read(
             rows in vec((0_u8..9, any::<i64>()), 1..20),
             (at, byte) in any::<(prop::sample::Index, u8)>(),
@@ -344,6 +402,7 @@ mod tests {
             let Ok(measurement) = EncodedMeasurement::new(block.into()) else { return Ok(()) };
             let _ = (measurement.having(b"a", &[b"1".to_vec()]), measurement.times());
             let _ = measurement.keys(&[0, 5]);
+            let _ = measurement.for_each_tag(|_| true, |_, _| {});
             let Ok(Excerpt { rows, times }) = measurement.excerpt(&[0, 2], &(1..99)) else { return Ok(()) };
             for column in measurement.columns(|_| true).filter_map(|(_, column)| column.decode_rows(&rows).ok()) {
                 prop_assert_eq!(column.values.len(), times.len());

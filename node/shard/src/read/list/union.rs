@@ -161,7 +161,9 @@ fn is_up_to_date(
     let mut last = member.fresh_through();
     let mut has_all = true;
     if access.last_fresh() > Some(last) {
-        let Some((mut keys, newest)) = FreshKeys::since(access, last, MAX_NEW_BATCH_BYTES) else {
+        let Some((mut keys, newest)) =
+            FreshKeys::since(access, last, MAX_NEW_BATCH_BYTES, lister.key_detail())
+        else {
             return false;
         };
         let mut compare = |key: &[u8]| {
