@@ -44,6 +44,17 @@ pub struct RowsRef<'a> {
 }
 
 impl RowsRef<'_> {
+    /// Leaves out the columns at both ends that have no value in these rows. In a block of many
+    /// measurements, that usually leaves the columns of one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn trim_columns(self, range: &Range<usize>) -> Self {
+        let is_used = |column: &Column| column.present.any_in(range);
+        let end = self.columns.iter().rposition(is_used).map_or(0, |last| last + 1);
+        let start = self.columns[..end].iter().position(is_used).unwrap_or(0);
+        Self { columns: &self.columns[start..end], ..self }
+    }
+
     /// Copies the rows at these positions, which belong to one series. Columns without a value
     /// there are left out.
     #[must_use]

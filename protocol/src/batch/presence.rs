@@ -96,6 +96,13 @@ impl Presence {
         })
     }
 
+    /// Whether all rows of a range are present. The range must lie within the rows.
+    #[must_use]
+    #[inline]
+    pub fn all_in(&self, range: &Range<usize>) -> bool {
+        self.is_all() || self.runs_in(range.clone()).next().unwrap_or(0..0).len() == range.len()
+    }
+
     /// How many rows are present.
     #[must_use]
     pub fn count(&self) -> usize {

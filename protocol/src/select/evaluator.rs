@@ -19,7 +19,7 @@ use crate::{
     aggregate::Partial,
     id::{FieldId, Version},
     point::key::{escape_measurement, measurement_of},
-    rows::{Column, Rows, RowsRef, cut::Size},
+    rows::{Rows, RowsRef, cut::Size},
 };
 
 /// The approximate size in bytes after which the answer for one series is cut.
@@ -243,8 +243,8 @@ impl Evaluator {
     }
 
     /// Whether a range of rows can be evaluated in place, without merging or trimming it first. The
-    /// rows must carry no versions, have a value in every column, and have strictly ascending
-    /// times. All their times and fields must be selected by the query.
+    /// rows must carry no versions and have strictly ascending times, and some column must have a
+    /// value in each of them. All their times and fields must be selected by the query.
     pub(super) fn is_plain(&self, rows: RowsRef<'_>, range: &Range<usize>) -> bool {
         self.is_plain_if_ascending(rows, range)
             && rows.times[range.clone()].is_sorted_by(|one, next| one < next)
@@ -254,10 +254,9 @@ impl Evaluator {
     /// Unlike [`Self::is_plain`], this assumes that the times ascend strictly.
     pub(super) fn is_plain_if_ascending(&self, rows: RowsRef<'_>, range: &Range<usize>) -> bool {
         let Some(times @ [first, ..]) = rows.times.get(range.clone()) else { return false };
-        let is_plain = |column: &Column| column.present.is_all() && self.answers(&column.name);
         rows.versions.is_empty()
-            && !rows.columns.is_empty()
-            && rows.columns.iter().all(is_plain)
+            && rows.columns.iter().any(|column| column.present.all_in(range))
+            && rows.columns.iter().all(|column| self.answers(&column.name))
             && *first >= self.selection().from
             && times[times.len() - 1] < self.selection().to
     }
@@ -367,8 +366,8 @@ impl SeriesEvaluator {
     }
 
     /// Adds a range of borrowed rows as the next rows of the series, without copying them, and
-    /// returns true. Adds nothing and returns false if the rows have versions or absent values, or
-    /// must first be merged, filtered or trimmed. The caller must then use [`Self::push`].
+    /// returns true. Adds nothing and returns false if the rows have versions, or must first be
+    /// merged, filtered or trimmed. The caller must then use [`Self::push`].
     #[must_use]
     pub fn push_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
         let selection = self.evaluator.selection();

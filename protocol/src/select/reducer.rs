@@ -370,7 +370,7 @@ impl Reducer {
     /// Adds some rows to the digests of their cells, to their aggregates, or to both.
     fn add(&mut self, rows: RowsRef<'_>, range: Range<usize>, digests: bool, reduces: bool) {
         if range.is_empty()
-            || !self.locate(rows.times, range)
+            || !self.locate(rows.times, range.clone())
             || self.add_recorded(rows, digests, reduces)
         {
             return;
@@ -379,7 +379,8 @@ impl Reducer {
             self.table.digests.resize(self.table.cells.len(), 0);
             add_to_cells(seed, rows, &self.runs, &mut self.table.digests);
         }
-        for column in rows.columns.iter().filter(|column| reduces && column.present.any()) {
+        for column in rows.columns.iter().filter(|column| reduces && column.present.any_in(&range))
+        {
             if self.evaluator.answers(&column.name) {
                 let Some(at) = self.field(column.field, column.kind()) else { return };
                 if !self.grouping.only_digests {

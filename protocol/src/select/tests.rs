@@ -298,12 +298,16 @@ proptest! {
     #[test]
     fn rows_in_the_middle_of_a_block_give_the_same_answer_in_place_as_copied(
         selection in selection(), numbers in vec(-3_i64..4, 60), step in 1_usize..70, bytes in 1_usize..1500,
+        gaps in vec(0_i64..40, 3),
     ) {
         let evaluator = Evaluator::new(selection).unwrap().with_digest(Some(7)).cut_after(bytes);
         let read = evaluator.fields_to_read();
         let is_read = |field: &usize| read.is_empty() || read.contains(&FIELDS[*field].0.into());
-        let row = |number| (0..3).filter(is_read).map(|field| (field, value(field, number))).collect();
-        let table: Table = (-30..).zip(numbers.into_iter().map(row)).collect();
+        let row = |(time, number): (i64, i64)| {
+            let fields = (0..3).filter(is_read).filter(|field| time.abs() < gaps[*field]);
+            (time, fields.map(|field| (field, value(field, number))).collect())
+        };
+        let table: Table = (-30..).zip(numbers).map(row).collect();
         let block = rows(&table, -30..30, false);
         let block = RowsRef { versions: &[], ..block.borrowed() };
         let len = block.times.len();
@@ -314,7 +318,7 @@ proptest! {
         let [copied, in_place] = [false, true].map(|tries_in_place| {
             let mut series = evaluator.begin(KEY.into())?;
             for piece in &pieces {
-                let is_taken = tries_in_place && series.push_in_place(block, piece.clone());
+                let is_taken = tries_in_place && series.push_in_place(block.trim_columns(piece), piece.clone());
                 let Selection { condition, from, to, .. } = evaluator.selection();
                 let is_whole = block.times[piece.clone()].iter().all(|time| (from..to).contains(&time));
                 if tries_in_place && is_whole && *condition == Condition::default() {

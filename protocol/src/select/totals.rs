@@ -93,7 +93,9 @@ impl TotalsByCell {
 
     /// Adds the present values of a column.
     pub(super) fn add(&mut self, times: &[i64], column: &Column, runs: &[CellRowRun]) {
-        if let (Some(sums), Values::Float(slots)) = (&mut self.floats, &column.values) {
+        if let Some(sums) = &mut self.floats
+            && let Values::Float(slots) = &column.values
+        {
             if column.present.is_all() {
                 add_floats(sums, slots, runs);
             } else {
@@ -209,19 +211,27 @@ impl TotalsByCell {
                 .for_each(|((cell, _), more)| ours[*cell] = add(ours[*cell], *more));
         }
         each(&mut self.counts, &other.counts, runs, |one, more| one + more);
-        if let (Some(ours), Some(theirs)) = (&mut self.floats, &other.floats) {
+        if let Some(ours) = &mut self.floats
+            && let Some(theirs) = &other.floats
+        {
             each(ours, theirs, runs, add_compensated);
         }
-        if let (Some(ours), Some(theirs)) = (&mut self.integers, &other.integers) {
+        if let Some(ours) = &mut self.integers
+            && let Some(theirs) = &other.integers
+        {
             each(ours, theirs, runs, |one, more| one + more);
         }
         for ((_, ours), (_, theirs)) in self.scores.iter_mut().zip(&other.scores) {
             each(ours, theirs, runs, Ord::max);
         }
-        if let (Some(ours), Some(theirs)) = (&mut self.deviations, &other.deviations) {
+        if let Some(ours) = &mut self.deviations
+            && let Some(theirs) = &other.deviations
+        {
             runs.iter().zip(theirs).for_each(|((cell, _), more)| ours[*cell].merge(more));
         }
-        if let (Some(ours), Some(theirs)) = (&mut self.areas, &other.areas) {
+        if let Some(ours) = &mut self.areas
+            && let Some(theirs) = &other.areas
+        {
             each(ours, theirs, runs, join_areas);
         }
     }

@@ -96,7 +96,7 @@ impl Drop for WaitingReadGuard<'_> {
 /// A request needs more memory than all reads together have.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the read needs {} MiB on this node, and `limits.query_bytes` is {} MiB; use a smaller condition, fewer regular expressions \
+    "the read needs {} MiB on this node, and `limits.query_bytes` is {} MiB; help: use a smaller condition, fewer regular expressions \
      or fewer fields{}",
     need.div_ceil(1 << 20), limit >> 20, quorate_memory::advice()
 )]

@@ -511,10 +511,13 @@ impl<C: ScanConsumer> FreshStoredMerger<C> {
                 wants_more
             }
             WindowChunk::InPlace(group, range) => {
-                if let Some(wants_more) =
-                    self.consumer.take_in_place(group.borrowed(), range.clone())
-                {
-                    output.spend(range.len() * (2 + group.columns.len()));
+                let rows = group.borrowed().trim_columns(&range);
+                let taken = match rows.columns {
+                    [] => Some(true),
+                    _ => self.consumer.take_in_place(rows, range.clone()),
+                };
+                if let Some(wants_more) = taken {
+                    output.spend(range.len() * (2 + rows.columns.len()));
                     return wants_more;
                 }
 

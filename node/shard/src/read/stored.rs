@@ -56,6 +56,9 @@ pub(super) const DECODED_SIZE_RATIO: usize = 8;
 /// The lookup of a block takes about as long as reading this many bytes.
 const SEEK_BYTES: usize = 128;
 
+/// A window takes about as long as evaluating this many decoded rows.
+const FEW_ROWS: usize = 32;
+
 /// The decoded blocks that a read keeps from one transaction to the next. They are valid only for
 /// one opening of the shard's file, because series ids and run ids may differ in the next.
 pub(super) struct DecodedBlocks {
@@ -315,6 +318,16 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
             left.start..self.window_end(series, left)?
         };
         if !self.scope.wants_one_row || *left != self.scope.times {
+            return Ok(times);
+        }
+
+        // A second window would cost more than looking at a few rows that are decoded already.
+        let mut found = self.runs.iter().filter(|run| run.position.range_in(&times).is_some());
+        if let Some(RunReadState { position: RunPosition::Packed(_, rows), .. }) = found.next()
+            && rows.len() <= FEW_ROWS
+            && found.next().is_none()
+            && fresh.is_none()
+        {
             return Ok(times);
         }
 

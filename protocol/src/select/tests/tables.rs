@@ -9,6 +9,7 @@ use super::{FIELDS, Table as Series, condition, names, rows, table};
 use crate::{
     aggregate::{Partial, Sum, value_cmp},
     point::Value,
+    rows::RowsRef,
     select::{
         Condition, Content, EncodedAnswer, Evaluator, Grid, Grouping, Output, Pick, Reducer,
         Selection, Selector, Table, group::Grouper, table::SELECTORS,
@@ -165,6 +166,35 @@ proptest! {
         for (number, rows) in left {
             prop_assert_eq!(answer(&selection, Output::Windows(Grid::WHOLE), number, rows), None);
         }
+    }
+
+    #[test]
+    fn series_of_a_shared_block_give_the_same_table_in_place_as_copied(
+        stored in table(),
+        (selection, grouping) in selection(),
+        only_ends: bool,
+        step in 1_usize..9,
+    ) {
+        let selection = selection.grouped(Grouping { only_ends, ..grouping });
+        let evaluator = Evaluator::new(selection).unwrap().with_digest(Some(7));
+        let block = rows(&stored, i64::MIN..i64::MAX, false);
+        let block = RowsRef { versions: &[], ..block.borrowed() };
+
+        let [copied, in_place] = [false, true].map(|tries_in_place| {
+            let mut reducer = Reducer::new(&evaluator).unwrap();
+            let mut entries = Vec::new();
+            for start in (0..block.times.len()).step_by(step) {
+                let series = start..block.times.len().min(start + step);
+                reducer.begin(key(start));
+                if !(tries_in_place && reducer.push_in_place(block.trim_columns(&series), series.clone())) {
+                    reducer.push(block.copy(series));
+                }
+                reducer.end(&mut entries);
+            }
+            reducer.finish(&mut entries);
+            entries
+        });
+        prop_assert_eq!(in_place, copied);
     }
 
     #[test]
