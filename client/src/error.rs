@@ -332,6 +332,7 @@ impl Error {
             }
             Self::Setup(error) => error.advice(),
             Self::Row(error) => error.advice(),
+            Self::Point(error) => Explanation::from(error).advice,
             Self::Write(write) | Self::Lines(LinesError { write, .. }) => write.advice(),
             Self::NotConverged(error) => error.advice(),
             Self::Push(push) | Self::GivenUp(GivenUp { last: push, .. }) => push.advice(),

@@ -304,7 +304,7 @@ impl Writer {
         if point.is_err() {
             self.shared.counters.invalid.fetch_add(1, Ordering::Relaxed);
         }
-        point.map_err(|error| PushError::definite(Code::Invalid, error.to_string()))
+        point.map_err(|error| PushError::definite(Code::Invalid, &error))
     }
 
     /// The timestamp for a point that has none, in nanoseconds since the Unix epoch.

@@ -284,9 +284,9 @@ impl ChangeFeeds {
         metrics::gauge!(FOLLOWERS_METRIC).increment(1.0);
         let slot = FollowerSlot(Arc::clone(self), bytes);
         if count >= self.config.max_followers {
-            Err("this node has too many subscribers; raise its feed.max_followers")
+            Err("this node has too many subscribers; help: raise its feed.max_followers")
         } else if total > (self.config.total_bytes / 4 * 3).max(MIN_FOLLOWER_MEMORY) {
-            Err("this node has no memory for more subscribers; raise its `memory`")
+            Err("this node has no memory for more subscribers; help: raise its `memory`")
         } else {
             Ok(slot)
         }

@@ -33,7 +33,7 @@ pub const FIELD_SEPARATOR_LEN: usize = 4;
 /// The longest string value, in bytes.
 pub const MAX_STRING_LEN: usize = 1 << 20;
 
-/// Why a point is invalid. Nothing of the point is kept. `Debug` prints the same text as `Display`.
+/// Why a point is invalid. Nothing of the point is kept. `{:#}` and `{:?}` add the remedy.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PointError {
@@ -90,17 +90,46 @@ pub enum PointError {
     },
     /// The value of the field with this name is NaN or infinite. [`PointBuilder::at`] returns
     /// this instead of [`Self::NotFinite`].
-    #[error("the value of field \"{}\" is not a finite number; leave the field out", .0.escape_ascii())]
+    #[error(fmt = write_not_finite_field)]
     NotFiniteField(Bytes),
     /// The value of the tag with this key is empty. [`PointBuilder::at`] returns this instead
     /// of [`Self::Empty`].
-    #[error("empty tag value of \"{}\"; leave the tag out", .0.escape_ascii())]
+    #[error(fmt = write_empty_tag)]
     EmptyTag(Bytes),
+}
+
+const OMIT_FIELD: &str = "leave the field out";
+const OMIT_TAG: &str = "leave the tag out";
+
+fn write_not_finite_field(name: &Bytes, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+    write!(f, "the value of field \"{}\" is not a finite number", name.escape_ascii())?;
+    write_remedy(OMIT_FIELD, f)
+}
+
+fn write_empty_tag(key: &Bytes, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+    write!(f, "empty tag value of \"{}\"", key.escape_ascii())?;
+    write_remedy(OMIT_TAG, f)
+}
+
+fn write_remedy(remedy: &str, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+    if f.alternate() { write!(f, "; help: {remedy}") } else { Ok(()) }
+}
+
+impl PointError {
+    /// What the program can do about it, unless the message makes that plain.
+    #[must_use]
+    pub const fn remedy(&self) -> Option<&'static str> {
+        match self {
+            Self::NotFiniteField(_) => Some(OMIT_FIELD),
+            Self::EmptyTag(_) => Some(OMIT_TAG),
+            _ => None,
+        }
+    }
 }
 
 impl std::fmt::Debug for PointError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        std::fmt::Display::fmt(self, f)
+        write!(f, "{self:#}")
     }
 }
 

@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use metrics::{counter, gauge, histogram, with_local_recorder};
 use quorate_client::{
     Client, ClientBuilder, FromRow, Level, Point, Query, ToPoint, blocking,
-    error::Code,
+    error::{Advice, Code},
     recorder::Recorder,
     subscribe::{Event, SubscribeOptions},
     write::LineOptions,
@@ -89,8 +89,8 @@ fn a_writer_takes_structs_with_and_without_a_time() {
 
         let error = writer.write(&Load { one: f64::NAN }).await.unwrap_err();
         assert_eq!((error.code, error.retryable()), (Code::Invalid, false));
-        assert!(error.to_string().contains("not a finite number"), "{error}");
-        assert!(error.to_string().contains("field \"one\""), "{error}");
+        assert_eq!(&*error.detail, "the value of field \"one\" is not a finite number");
+        assert_eq!(error.advice(), [Advice::Other("leave the field out".to_owned())]);
         assert_eq!((writer.stats().pushed, writer.stats().invalid), (5, 1));
     });
 }

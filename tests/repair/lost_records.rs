@@ -92,9 +92,9 @@ async fn restart(cluster: &mut Cluster, client: &Client, change: impl FnOnce(&Me
     cluster.wait_up(client, &[ONE]).await;
 }
 
-/// The number of points that a read at quorum returns, or its error.
+/// The number of points that a read at quorum returns, or its error with the advice.
 async fn count(client: &Client, database: &str) -> Result<usize, String> {
-    let lines = export(client, database, None).await.map_err(|error| error.to_string())?;
+    let lines = export(client, database, None).await.map_err(|error| format!("{error:#}"))?;
     Ok(lines.lines().count())
 }
 

@@ -8,6 +8,7 @@
 use std::fmt;
 
 use quorate_certs::advised::{Advised, HELP_SEPARATOR};
+use quorate_protocol::point::PointError;
 
 use super::{
     advice::{Advice, distinct},
@@ -72,6 +73,12 @@ impl Explanation {
 impl From<String> for Explanation {
     fn from(facts: String) -> Self {
         Self::new(facts)
+    }
+}
+
+impl From<&PointError> for Explanation {
+    fn from(error: &PointError) -> Self {
+        Self::new(error.to_string()).advise(error.remedy().map(Advice::other))
     }
 }
 

@@ -35,13 +35,13 @@ pub enum HandoffError {
         limit: u64,
     },
     /// There is no room on the disk; nothing was stored, and hints work again when there is.
-    #[error("the disk of the hint queues is full; free some space")]
+    #[error("the disk of the hint queues is full; help: free some space")]
     DiskFull,
     /// A write, sync or read failed; a hint may or may not appear.
-    #[error("a hint queue could not be written or read: {0}; check the disk")]
+    #[error("a hint queue could not be written or read: {0}; help: check the disk")]
     Io(Arc<io::Error>),
     /// The record is larger than a queue takes; nothing was stored.
-    #[error("a hint of {bytes} bytes exceeds the limit of {limit}; split the batch")]
+    #[error("a hint of {bytes} bytes exceeds the limit of {limit}; help: split the batch")]
     TooLarge {
         /// The size of the record in bytes.
         bytes: usize,

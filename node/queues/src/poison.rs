@@ -10,7 +10,9 @@ use std::sync::{Arc, OnceLock};
 
 /// The refusal of everything that comes after the first failed write or sync.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{what} stopped after a disk failure ({cause}); check the disk, then restart the node")]
+#[error(
+    "{what} stopped after a disk failure ({cause}); help: check the disk, then restart the node"
+)]
 pub struct Poisoned {
     what: &'static str,
     cause: Arc<str>,

@@ -28,7 +28,7 @@ pub enum ShardError {
     Env(#[from] EnvError),
     /// A newer release wrote this directory. It was left unchanged.
     #[error(
-        "{} has shard format {found}, this release knows up to {supported}; start a newer release",
+        "{} has shard format {found}, this release knows up to {supported}; help: start a newer release",
         path.display()
     )]
     NewerFormat {
@@ -62,13 +62,13 @@ pub enum ShardError {
     },
     /// Damaged data was removed from the shard during a read, which may therefore be incomplete.
     #[error(
-        "damaged data was removed from shard {0} during the read; read from another replica, or \
+        "damaged data was removed from shard {0} during the read; help: read from another replica, or \
          try again"
     )]
     LostRows(ShardId),
     /// An ingest was given too many rows.
     #[error(
-        "{bytes} bytes of rows are too many for one bulk write; send at most {limit} bytes at a \
+        "{bytes} bytes of rows are too many for one bulk write; help: send at most {limit} bytes at a \
          time"
     )]
     TooManyRows {
@@ -78,11 +78,11 @@ pub enum ShardError {
         limit: usize,
     },
     /// Merges are behind; ingests have to wait for them.
-    #[error("the compaction of shard {0} is behind; retry when the backlog has cleared")]
+    #[error("the compaction of shard {0} is behind; help: retry when the backlog has cleared")]
     TooManyRuns(ShardId),
     /// The requested digest has too many buckets.
     #[error(
-        "the digest has more than {limit} buckets; ask for larger buckets or a shorter time range"
+        "the digest has more than {limit} buckets; help: ask for larger buckets or a shorter time range"
     )]
     TooManyBuckets {
         /// The maximum number of buckets.
@@ -91,19 +91,19 @@ pub enum ShardError {
     /// A reader wants the rows of a point with their versions in one block, and they have too many
     /// cells for that.
     #[error(
-        "a point in shard {0} was written in too many parts for this kind of read; upgrade the \
+        "a point in shard {0} was written in too many parts for this kind of read; help: upgrade the \
          client, or ask for fewer fields"
     )]
     PointOfManyWrites(ShardId),
     /// A new block has failed the checks of a reader, so its run was not made live. The shard is
     /// unchanged.
     #[error(
-        "a newly encoded block was not stored, because decoding it failed ({0}); please report \
+        "a newly encoded block was not stored, because decoding it failed ({0}); help: please report \
          this bug"
     )]
     UnreadableBlock(String),
     /// The file of a shard has changed while it was being sent.
-    #[error("the file of shard {0} has changed during its transfer; restart the transfer")]
+    #[error("the file of shard {0} has changed during its transfer; help: restart the transfer")]
     ImageChanged(ShardId),
     /// A received file is damaged, or does not belong into its shard. The shard is unchanged.
     #[error("the file for shard {shard} is refused: {why}")]
@@ -174,14 +174,14 @@ impl ShardError {
 pub enum AdmitError {
     /// Too much fresh data is waiting to be folded.
     #[error(
-        "too much data is waiting to be written to the shards' files; retry in {retry_after_ms} ms"
+        "too much data is waiting to be written to the shards' files; help: retry in {retry_after_ms} ms"
     )]
     Busy {
         /// How long to wait before a retry, in milliseconds.
         retry_after_ms: u32,
     },
     /// The shard's files could not be opened since the node started.
-    #[error("shard {shard} cannot be opened yet; retry in {retry_after_ms} ms")]
+    #[error("shard {shard} cannot be opened yet; help: retry in {retry_after_ms} ms")]
     Unread {
         /// The shard.
         shard: ShardId,
@@ -197,7 +197,9 @@ pub enum AdmitError {
         is_full: bool,
     },
     /// A sync of the shard's environment failed, or its files are damaged.
-    #[error("shard {0} takes no writes; see its node's log and 'quorate status' for what to do")]
+    #[error(
+        "shard {0} takes no writes; help: see its node's log and 'quorate status' for what to do"
+    )]
     Poisoned(ShardId),
     /// The shard was dropped.
     #[error("shard {0} was dropped")]
@@ -217,7 +219,7 @@ pub enum ScanError {
     /// continue with the intact blocks.
     #[error(
         "shard {shard} has a damaged block, so rows of series {} between timestamps {from} and \
-         {to} are unreadable; run 'quorate shard verify {shard}' for repair advice",
+         {to} are unreadable; help: run 'quorate shard verify {shard}' for repair advice",
         key.escape_ascii()
     )]
     Damaged {

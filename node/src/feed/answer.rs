@@ -105,9 +105,10 @@ impl ChangeFeeds {
             ));
         }
         if unique > MAX_FOLLOWED {
-            return Ok(
-                cx.failure(Code::LimitExceeded, "the subscription names too many shards; split it")
-            );
+            return Ok(cx.failure(
+                Code::LimitExceeded,
+                "the subscription names too many shards; help: split it",
+            ));
         }
 
         let filter = match condition {

@@ -176,7 +176,7 @@ impl RepairService {
 
         let detail = format!(
             "shard {shard}: its only copy may lack points, because data on this node was damaged \
-             or missing; consistency one reads the remaining points, and '{}' accepts all such \
+             or missing; help: consistency one reads the remaining points, and '{}' accepts all such \
              losses",
             self.accepting_command()
         );

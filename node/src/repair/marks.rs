@@ -222,7 +222,7 @@ pub(super) async fn accept_own_loss(
     }
     if repairs.has_damage(shard, i64::MIN, i64::MAX) {
         let detail = format!(
-            "the node has not recorded the loss of shard {shard} yet; check that its disk has free \
+            "the node has not recorded the loss of shard {shard} yet; help: check that its disk has free \
              space, and try again"
         );
         return Err(cx.failure(Code::NotReady, detail));

@@ -97,8 +97,11 @@ impl LocalReplicas {
         shard: ShardId,
         BatchRefusal { code, retry_after_ms }: BatchRefusal,
     ) -> Failure {
-        let why =
-            if code == Code::ClockSkew { " are from the future; check the clocks" } else { "" };
+        let why = if code == Code::ClockSkew {
+            " are from the future; help: check the clocks"
+        } else {
+            ""
+        };
         Failure { retry_after_ms, ..self.cx.failure(code, format!("rows for shard {shard}{why}")) }
     }
 

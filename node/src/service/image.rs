@@ -204,7 +204,7 @@ impl NodeServices {
         self.transfers.find(shard, number).ok_or_else(|| {
             let detail = format!(
                 "the upload to shard {shard} has ended, because the node has restarted or another upload has begun; \
-                 begin again"
+                 help: begin again"
             );
             self.cx.failure(Code::NotReady, detail)
         })

@@ -139,7 +139,7 @@ impl NodeServices {
     /// Refuses a reader that names no epoch, if its map may have other owners of the shard.
     fn has_same_owners(&self, shard: ShardId, index: MetaIndex) -> Result<(), Failure> {
         if self.cx.routing.current().shard(shard).is_some_and(|place| index < place.epoch_since) {
-            let detail = format!("shard {shard} has moved to other nodes; read again");
+            let detail = format!("shard {shard} has moved to other nodes; help: read again");
             // The reader's map is the outdated one, so retrying the same request would fail again.
             return Err(Failure { retry_after_ms: 0, ..self.cx.failure(Code::StaleMeta, detail) });
         }
@@ -177,8 +177,9 @@ impl NodeServices {
                 && names.is_none_or(|(one, other)| one == other)
         };
         if later.any(|deletion| is_wanted(deletion.predicate())) {
-            let detail =
-                format!("shard {shard}: values were deleted after this read began; read again");
+            let detail = format!(
+                "shard {shard}: values were deleted after this read began; help: read again"
+            );
             return Err(self.cx.failure(Code::StaleEpoch, detail));
         }
         Ok(())

@@ -29,7 +29,7 @@ pub enum EnvError {
         cause: &'static str,
     },
     /// All reader slots are in use. Reads are short, so a slot will be free soon.
-    #[error("all reader slots of {} are in use; try again in a moment", path.display())]
+    #[error("all reader slots of {} are in use; help: try again in a moment", path.display())]
     ReadersFull {
         /// The environment's directory.
         path: PathBuf,

@@ -179,12 +179,12 @@ fn refusal(
     let detail = if confirmed {
         format!(
             "{name} is not marked as in sync: {present} replicas agree, and {majority} must; \
-             start the other nodes"
+             help: start the other nodes"
         )
     } else {
         format!(
             "{name} is not marked as in sync: {trusted} complete replicas agree, and {needed} \
-             must; start the other nodes, or accept the loss"
+             must; help: start the other nodes, or accept the loss"
         )
     };
     Some(refuse(Code::Invalid, detail))

@@ -16,22 +16,24 @@ use crate::poison::Poisoned;
 #[non_exhaustive]
 pub enum JournalError {
     /// There is no room; nothing was stored, and appends work again when there is.
-    #[error("the journal's disk is full; free some space")]
+    #[error("the journal's disk is full; help: free some space")]
     DiskFull,
     /// The queue for the disk is full. Nothing of this record was written.
-    #[error("the journal is busy; retry in {retry_after_ms} ms")]
+    #[error("the journal is busy; help: retry in {retry_after_ms} ms")]
     Busy {
         /// When to come back, in milliseconds.
         retry_after_ms: u32,
     },
     /// This record's write or sync failed: it may or may not appear after a restart.
-    #[error("the journal could not be written: {0}; check the disk, then restart the node")]
+    #[error("the journal could not be written: {0}; help: check the disk, then restart the node")]
     Io(Arc<io::Error>),
     /// An earlier write or sync failed; nothing of this record was written.
     #[error(transparent)]
     Poisoned(#[from] Poisoned),
     /// The record is larger than the journal takes; split the batch.
-    #[error("a record of {bytes} bytes exceeds the journal's limit of {limit}; split the batch")]
+    #[error(
+        "a record of {bytes} bytes exceeds the journal's limit of {limit}; help: split the batch"
+    )]
     TooLarge {
         /// The size of the record in bytes.
         bytes: usize,

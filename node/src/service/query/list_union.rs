@@ -173,8 +173,9 @@ impl NodeServices {
             // Poll the checks only once. `unconstrained` keeps tokio's task budget from making them
             // look pending.
             let Some(checked) = unconstrained(checks).now_or_never() else {
-                let detail =
-                    format!("shard {shard} cannot be read together with others; ask for it alone");
+                let detail = format!(
+                    "shard {shard} cannot be read together with others; help: ask for it alone"
+                );
                 return Err(self.cx.failure(Code::NotReady, detail));
             };
             checked?;
