@@ -121,11 +121,11 @@ pub(super) fn with_versions(
 pub(super) struct JoinRows {
     newest_first: bool,
     selector: Option<Evaluator>,
-    /// The first rows that have arrived for the current series, in a query with a selector. If no
-    /// more follow, the selector need not be applied again.
-    first: Option<Rows>,
-    /// Applies the selector again to all rows of the current series, once they have arrived in more
-    /// than one piece.
+    /// The latest rows of the current series, in a query with a selector. If no more follow in
+    /// their last window, the selector need not be applied again.
+    latest: Option<Rows>,
+    /// Applies the selector again to the further rows of the current series, once two pieces have
+    /// shared a window.
     series_selector: Option<SeriesEvaluator>,
 }
 
@@ -137,10 +137,17 @@ impl JoinRows {
         Ok(Self {
             newest_first: query.newest_first,
             selector: pick,
-            first: None,
+            latest: None,
             series_selector: None,
         })
     }
+}
+
+/// Whether all of `later` lies in windows of the selector after those of `earlier`.
+fn is_in_later_windows(selector: &Evaluator, earlier: &Rows, later: &Rows) -> bool {
+    let Output::Picked(pick) = &selector.selection().output else { return false };
+    let window = |time: &i64| pick.grid.bounds(*time).0;
+    earlier.times.last().map(window) < later.times.first().map(window)
 }
 
 fn rows_of(content: Content) -> Option<Rows> {
@@ -158,12 +165,16 @@ impl SeriesJoin for JoinRows {
         let rows = rows_of(piece)?;
         let Some(pick) = &self.selector else { return Some(rows) };
         if self.series_selector.is_none() {
-            let Some(first) = self.first.take() else {
-                self.first = Some(rows);
+            let Some(earlier) = self.latest.take() else {
+                self.latest = Some(rows);
                 return None;
             };
+            if !self.newest_first && is_in_later_windows(pick, &earlier, &rows) {
+                self.latest = Some(rows);
+                return Some(earlier);
+            }
             self.series_selector = pick.begin(key.clone());
-            self.series_selector.as_mut()?.push(first);
+            self.series_selector.as_mut()?.push(earlier);
         }
         let picked = self.series_selector.as_mut()?;
         picked.push(rows);
@@ -173,7 +184,7 @@ impl SeriesJoin for JoinRows {
     }
 
     fn end(&mut self, _: &Bytes) -> Option<Rows> {
-        self.first.take().or_else(|| rows_of(self.series_selector.take()?.finish()?.content))
+        self.latest.take().or_else(|| rows_of(self.series_selector.take()?.finish()?.content))
     }
 
     fn keep(&self, rows: &mut Rows, most: usize) -> usize {

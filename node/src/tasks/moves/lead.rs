@@ -33,6 +33,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a plan for each shard of the map, so that planning takes a small share of the
 /// leader's time.
 const PAUSE_PER_SHARD: Duration = Duration::from_micros(30);
+/// The pause after moves have begun. Moves that become due meanwhile then begin together, and share
+/// their later commands too.
+const PAUSE_AFTER_BEGIN: Duration = Duration::from_millis(400);
 /// How long a move may be stuck before it is cancelled.
 const CANCEL_STUCK_AFTER: Duration = Duration::from_secs(60);
 /// The number of moves in one command.
@@ -114,7 +117,8 @@ async fn lead(
     }
 
     let next = shared.repairs.after_verification(map, next).await;
-    for moves in after_fence(shared, map, next).await.chunks(MOVES_PER_COMMAND) {
+    let next = after_fence(shared, map, next).await;
+    for moves in next.chunks(MOVES_PER_COMMAND) {
         propose(&shared.cx, Change::BeginMoves { moves: moves.to_vec() }).await?;
         *rebalance_limit = rebalance_limit.map(|left| left.saturating_sub(moves.len()));
         tracing::debug!(moves = moves.len(), "shards begin to move");
@@ -134,6 +138,10 @@ async fn lead(
             tracing::info!(node = map.name_of(node), "a drained node leaves the cluster");
             break;
         }
+    }
+
+    if !next.is_empty() {
+        sleep(PAUSE_AFTER_BEGIN).await;
     }
     result
 }
