@@ -52,8 +52,9 @@ async fn queries_that_open_all_streams_before_they_read_any_are_answered() {
 async fn a_slow_reader_gets_each_series_once_within_the_limits_of_one_query() {
     let source = long_labels();
     let slowly = async |limits| {
-        let pause = async |piece| {
-            sleep(Duration::from_millis(500)).await;
+        let pause = async |piece: Result<Bytes, Error>| {
+            let series = piece.as_ref().map_or(0, |piece| decode::frames(piece).len());
+            sleep(Duration::from_millis(500 * series as u64)).await;
             piece
         };
         rest(stream(&Governor::new(limits), &source, 2).then(pause).boxed()).await
@@ -64,7 +65,7 @@ async fn a_slow_reader_gets_each_series_once_within_the_limits_of_one_query() {
     for (limits, reached) in [
         (Limits { max_series: 199, ..exact.clone() }, Limit::Series),
         (Limits { max_rows: 199, ..exact.clone() }, Limit::Rows),
-        (Limits { timeout_ms: 99_000, ..exact }, Limit::Time),
+        (Limits { timeout_ms: 95_000, ..exact }, Limit::Time),
     ] {
         let error = slowly(limits).await.unwrap_err();
         assert!(matches!(error, Error::Limit { limit, .. } if limit == reached), "{error}");
