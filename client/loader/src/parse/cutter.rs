@@ -299,10 +299,12 @@ impl ChunkCutter {
     }
 }
 
-/// Converts a row that ends in a lone CR. Its cells break their lines in the same way.
+/// Converts the lone CRs of a row that ends in one, because its cells break lines in the same way.
 fn returns_to_newlines(row: &mut [u8]) {
-    for byte in row.iter_mut().filter(|byte| **byte == b'\r') {
-        *byte = b'\n';
+    for at in 0..row.len() {
+        if row[at] == b'\r' && row.get(at + 1) != Some(&b'\n') {
+            row[at] = b'\n';
+        }
     }
 }
 
@@ -393,6 +395,14 @@ mod tests {
                 Some(&ChunkFormat::OverlongEnd(beginning))
             );
         }
+    }
+
+    #[test]
+    fn a_quoted_line_break_stays_one_in_rows_that_end_in_cr() {
+        let options = crate::input::ReadOptions::by(&["--format", "csv"]);
+        let mut cutter = options.content().unwrap().cutter(1);
+        cutter.push(b"1,\"a\r\nb\rc\"\r2");
+        assert_eq!(newlines(&cutter.take(1).unwrap().text), 3);
     }
 
     #[test]
