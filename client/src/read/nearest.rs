@@ -281,6 +281,31 @@ struct LocatedNames {
     skipped: usize,
 }
 
+/// Makes a round one step if most of the `known` series or groups continue at its first period.
+/// Each step would then read nearly all of them, and many short steps cost more than a long one.
+///
+/// A search that begins within that step joins it, if `may_repeat` allows to read periods again
+/// for its position. A search that begins after it becomes empty, and waits for a later round.
+fn align(searches: &mut [Range<usize>], known: usize, may_repeat: impl Fn(usize) -> bool) {
+    let open = searches.iter().filter(|search| !search.is_empty());
+    let Some(first) = open.clone().map(|search| search.start).min() else { return };
+    let nearest = open.filter(|search| search.start == first);
+    let mut ends: Vec<_> = nearest.map(|search| search.end).collect();
+    if ends.len() <= FEW_NAMES.max(known / 2) {
+        return;
+    }
+
+    ends.sort_unstable();
+    let end = ends[ends.len() / 2];
+    for (position, search) in searches.iter_mut().enumerate() {
+        if search.start >= end {
+            search.end = search.start;
+        } else if search.start < search.end && (search.start == first || may_repeat(position)) {
+            *search = first..end;
+        }
+    }
+}
+
 /// Divides a round into steps, nearest first, so that no period is in two of them. `searches` has
 /// the periods to read for each series or group. A step is some periods, and the positions of the
 /// searches that include them.
@@ -328,6 +353,18 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
+
+    #[test]
+    fn a_few_other_searches_do_not_divide_a_round_that_most_share() {
+        let others = [0..0, 3..20, 5..13, 6..14, 30..38];
+        let mut searches = [vec![3..11; 100], others.to_vec()].concat();
+        let before = searches.clone();
+
+        align(&mut searches, 300, |_| true);
+        assert_eq!(searches, before, "a minority names its series");
+        align(&mut searches, 105, |position| position != 103);
+        assert_eq!(searches[99..], [3..11, 0..0, 3..11, 3..11, 6..14, 30..30]);
+    }
 
     proptest! {
         #[test]

@@ -187,6 +187,41 @@ fn the_latest_state_takes_no_more_bytes_for_a_longer_history() {
 }
 
 #[test]
+fn silent_devices_join_a_search_that_most_series_need() {
+    in_world_of(5_312, DAY, async |world| {
+        // One device in eight is silent for some days, and half of those reported once since.
+        let reports = |device: i64| {
+            let silent_days = if device % 8 == 0 { device / 8 } else { 0 };
+            let days =
+                (1..=16).filter(move |day| *day > silent_days || (*day, device % 16) == (2, 0));
+            days.map(move |day| reading(device, EPOCH - day * DAY + device))
+        };
+        let points: Vec<_> = (0..120).flat_map(reports).collect();
+        world.write_all(&points).await;
+
+        let meter = || Query::builder("db").measurement("meter").newest_first();
+        for rows in [4, 7] {
+            let query = meter().limit_per_series(rows).build().unwrap();
+            world.check_all(&[Question { query, form: Form::Rows }]).await;
+        }
+
+        // Only the values of the oldest days pass the condition.
+        let reference = reference(&points).await;
+        let engine = Engine::new(world.client.clone(), Limits::default());
+        let old = (EPOCH - 12 * DAY) / HOUR;
+        for text in [
+            format!("SELECT last(wh) FROM meter WHERE wh < {old} GROUP BY device"),
+            format!("SELECT wh FROM meter WHERE wh < {old} GROUP BY * ORDER BY time DESC LIMIT 1"),
+        ] {
+            let before = world.metric(WAYS, "merge");
+            assert_eq!(lines(&engine, &text).await, lines(&reference, &text).await, "{text}");
+            let reads = world.metric(WAYS, "merge") - before;
+            assert!(reads <= 10.0, "{reads} reads for {text}");
+        }
+    });
+}
+
+#[test]
 fn short_lived_series_are_read_once_and_not_in_rounds() {
     in_world_of(5_315, DAY, async |world| {
         // Each day has 80 new devices, and every fourth of them reports on the next day too.

@@ -22,7 +22,7 @@ use quorate_protocol::{
     },
 };
 
-use super::{History, in_requests, steps};
+use super::{History, align, in_requests, steps};
 use crate::{
     error::Error,
     read::{
@@ -165,7 +165,7 @@ impl NearestGroups {
         while !self.open.is_empty() {
             let keys: Vec<_> = self.open.keys().cloned().collect();
             let reach = |next: &usize| self.history.reach(*next, round, None, step_bytes);
-            let searches: Vec<_> = self.open.values().map(reach).collect();
+            let mut searches: Vec<_> = self.open.values().map(reach).collect();
             if round == 0
                 && let Some(periods) = self.history.rest_at_once(first, &searches, self.found.len())
             {
@@ -176,6 +176,8 @@ impl NearestGroups {
                 }
                 return Ok(true);
             }
+
+            align(&mut searches, self.found.len() + self.open.len(), |_| true);
 
             let mut started = VecDeque::new();
             for (periods, members) in steps(&searches) {

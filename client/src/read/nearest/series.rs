@@ -25,7 +25,7 @@ use quorate_protocol::{
 };
 use tokio::task::coop::consume_budget;
 
-use super::{History, LocatedNames, in_requests, steps};
+use super::{History, LocatedNames, align, in_requests, steps};
 use crate::{
     core::ClientCore,
     error::Error,
@@ -45,6 +45,8 @@ const SERIES_BYTES: usize = 192;
 const PIECE_BYTES: usize = 256;
 /// A step names the fields that it still looks for only if they take at most this many bytes.
 const MAX_FIELD_BYTES: usize = 4 << 10;
+/// The search of a series that needs no further period.
+const COMPLETE: Range<usize> = 0..0;
 
 /// Starts a query of rows. It reads all shards together, unless the nearest ones are likely to be
 /// enough.
@@ -316,7 +318,7 @@ impl NearestSeries {
     /// Reads further periods in rounds, until all series of the batch are complete.
     async fn complete(&self, batch: &mut Batch) -> Result<(), Error> {
         for round in 0.. {
-            let (searches, needs) = self.searches(batch, round);
+            let (mut searches, needs) = self.searches(batch, round);
             let open = searches.iter().filter(|search| !search.is_empty());
             let Some(first) = open.map(|search| search.start).min() else { break };
 
@@ -327,6 +329,9 @@ impl NearestSeries {
             {
                 return self.complete_at_once(batch, periods, searches, &needs).await;
             }
+
+            let may_repeat = |at: usize| round == 0 || batch.series[at].pieces.is_empty();
+            align(&mut searches, batch.series.len(), may_repeat);
 
             let mut started = VecDeque::new();
             for (periods, members) in steps(&searches) {
@@ -348,7 +353,7 @@ impl NearestSeries {
             }
 
             for (series, search) in batch.series.iter_mut().zip(searches) {
-                series.next = (!search.is_empty()).then_some(search.end);
+                series.next = (search != COMPLETE).then_some(search.end);
             }
         }
         Ok(())
@@ -385,7 +390,7 @@ impl NearestSeries {
                 .wanted_rows
                 .saturating_sub(rows_so_far)
                 .min(batch.rows_per_series - series.rows);
-            let Some(next) = series.next else { return (0..0, need) };
+            let Some(next) = series.next else { return (COMPLETE, need) };
 
             let (is_complete, horizon) = match &self.goal {
                 Goal::Rows => (need == 0, self.horizon(series, need)),
@@ -394,7 +399,7 @@ impl NearestSeries {
                 }
             };
             let periods = if is_complete {
-                0..0
+                COMPLETE
             } else {
                 self.history.reach(next, round, horizon, step_bytes)
             };
