@@ -268,7 +268,7 @@ impl NodeServices {
         };
         let old = self.cx.name_of(old);
         let detail = format!(
-            "node {old} still answers at {at}: stop it first, and start it with its own data directory if that is not lost"
+            "node {old} still answers at {at}; help: stop it first, and start it with its own data directory if that is not lost"
         );
         Err(self.cx.failure(Code::Invalid, detail))
     }

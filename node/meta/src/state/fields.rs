@@ -101,7 +101,7 @@ impl NameAllowance {
         if bytes > self.bytes {
             let most = MAX_NAME_BYTES >> 20;
             return exceeded(format!(
-                "the measurement and field names of a cluster may take {most} MiB: drop \
+                "the measurement and field names of a cluster may take {most} MiB; help: drop \
                  measurements that you do not need"
             ));
         }

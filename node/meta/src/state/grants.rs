@@ -134,7 +134,7 @@ pub(super) fn put(map: &mut ClusterMap, grants: ClientGrants) -> Result<Outcome,
     let known = map.grants_of(&grants.client);
     if known.is_none() && map.grants.len() >= MAX_CLIENTS {
         let detail = format!(
-            "the limit of {MAX_CLIENTS} clients with grants is reached: remove the grants of some"
+            "the limit of {MAX_CLIENTS} clients with grants is reached; help: remove the grants of some"
         );
         return Err(refuse(Code::LimitExceeded, detail));
     }

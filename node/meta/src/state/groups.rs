@@ -69,7 +69,7 @@ pub(super) fn create_within(
     if placed.is_empty() {
         return Err(refuse(
             Code::NoNodes,
-            "no data node is available to store a shard: add a node",
+            "no data node is available to store a shard; help: add a node",
         ));
     }
 
@@ -199,7 +199,9 @@ fn missing_group_bounds(
         if wanted.len() == MAX_NEW_GROUPS {
             return Err(refuse(
                 Code::LimitExceeded,
-                format!("more than {MAX_NEW_GROUPS} new shard groups at once: split the write"),
+                format!(
+                    "more than {MAX_NEW_GROUPS} new shard groups at once; help: split the write"
+                ),
             ));
         }
         wanted.push(bounds);

@@ -47,7 +47,7 @@ pub(super) fn add(
                 Code::AlreadyExists,
                 format!(
                     "this is an old data directory of node {name}, whose id has changed from \
-                     {replaced} to {}: stop one of the two processes",
+                     {replaced} to {}; help: stop one of the two processes",
                     known.id
                 ),
             ));
@@ -101,7 +101,7 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, Change
         return Err(refuse(
             Code::Invalid,
             format!(
-                "node {0} still has shards: 'quorate node-ctl drain {1}' moves them",
+                "node {0} still has shards; help: 'quorate node-ctl drain {1}' moves them",
                 map.name_of(id),
                 shell::operand(&map.name_of(id))
             ),

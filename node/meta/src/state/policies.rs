@@ -124,7 +124,7 @@ pub(super) fn drop(
     let database = find(map, database)?;
     let id = policy(database, name)?.id;
     if id == database.default_policy {
-        let detail = format!("{name} is the default policy: make another the default first");
+        let detail = format!("{name} is the default policy; help: make another the default first");
         return Err(refuse(Code::Invalid, detail));
     }
     database.policies.retain(|policy| policy.id != id);

@@ -71,7 +71,7 @@ pub(super) fn replace(
 
     if lost.name != name && map.nodes.iter().any(|node| node.name == name) {
         let detail = format!(
-            "another node has or had the name {name}: use the name {}, or a new one",
+            "another node has or had the name {name}; help: use the name {}, or a new one",
             lost.name
         );
         return Err(refuse(Code::AlreadyExists, detail));
@@ -101,7 +101,7 @@ fn hand_over(map: &mut ClusterMap, old: NodeId, new: NodeId) -> Result<(), Chang
         let old = map.name_of(old);
         let new = map.name_of(new);
         let detail = format!(
-            "nodes {old} and {new} both have a replica of shard {shard}: choose a new node, which \
+            "nodes {old} and {new} both have a replica of shard {shard}; help: choose a new node, which \
              has no shards yet"
         );
         return Err(refuse(Code::Invalid, detail));

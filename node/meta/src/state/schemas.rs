@@ -156,7 +156,7 @@ pub(super) fn check_separate(map: &ClusterMap, database: &Database) -> Result<()
         return Ok(());
     }
     let detail = "nothing was dropped, because the upgrade has not yet separated the fields of \
-                  this database's policies: try again later, or see 'quorate status'";
+                  this database's policies; help: try again later, or see 'quorate status'";
     Err(refuse(Code::Invalid, detail))
 }
 

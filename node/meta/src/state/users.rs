@@ -81,8 +81,9 @@ pub(super) fn store(map: &mut ClusterMap, mut user: User) -> Result<(), ChangeRe
         .chain([&user])
         .fold((0, 0), |(users, grants), user| (users + 1, grants + user.rights.databases.len()));
     if users > MAX_TOKENS || grants > MAX_GRANTS {
-        let detail =
-            format!("a cluster may have {MAX_TOKENS} users with {MAX_GRANTS} grants: drop some");
+        let detail = format!(
+            "a cluster may have {MAX_TOKENS} users with {MAX_GRANTS} grants; help: drop some"
+        );
         return Err(refuse(Code::LimitExceeded, detail));
     }
 

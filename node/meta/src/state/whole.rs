@@ -158,7 +158,7 @@ fn refusal(
     if shard.epoch != epoch {
         let detail = format!(
             "{name} is not marked as in sync, because its replicas changed during the comparison \
-             (from epoch {epoch} to {}): compare them again",
+             (from epoch {epoch} to {}); help: compare them again",
             shard.epoch
         );
         return Some(refuse(Code::StaleEpoch, detail));

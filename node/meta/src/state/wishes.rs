@@ -54,7 +54,8 @@ fn check(map: &ClusterMap, wish: Wish) -> Result<(), ChangeRefusal> {
         Wish::Drain { node, .. } if !is_member(map, node) => Err(nodes::not_found(node)),
         Wish::Drain { node, .. } if takers().all(|taker| taker == node) => {
             let name = map.name_of(node);
-            let detail = format!("no other node could take the shards of node {name}: add a node");
+            let detail =
+                format!("no other node could take the shards of node {name}; help: add a node");
             Err(refuse(Code::Invalid, detail))
         }
         Wish::Drain { node, leave: true } => nodes::keep_a_voter(map, node),
@@ -67,7 +68,7 @@ fn check(map: &ClusterMap, wish: Wish) -> Result<(), ChangeRefusal> {
         Wish::Copies { copies, .. } if copies as usize > takers().count() => {
             let nodes = takers().count();
             let detail = format!(
-                "{copies} copies need {copies} nodes, and only {nodes} can take shards: add nodes first"
+                "{copies} copies need {copies} nodes, and only {nodes} can take shards; help: add nodes first"
             );
             Err(refuse(Code::Invalid, detail))
         }
