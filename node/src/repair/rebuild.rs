@@ -3,10 +3,10 @@
 //!
 //! The map lists the shards that need this as *not whole*. Each is repaired in a *round*: one owner
 //! gathers the rows of the other owners, and they then pull from it. Finally, a Raft command
-//! records for many shards at once that all participants agree. The map and the live connections decide which owner
-//! gathers. No progress is stored, because a round is idempotent: after an interruption, the next
-//! round finds most of the work done. Only an operator can accept the loss of data that existed
-//! only on lost copies.
+//! records for many shards at once that all participants agree. The map and the live connections
+//! decide which owner gathers. No progress is stored, because a round is idempotent: after an
+//! interruption, the next round finds most of the work done. Only an operator can accept the loss
+//! of data that existed only on lost copies.
 //!
 //! Invariants, each of which the model checking in `tests/moves/model.rs` shows to be needed:
 //!

@@ -47,7 +47,7 @@ impl StoreState {
         bytes
     }
 
-    /// What determines the size of a shard's files, unless a fold or a compaction may be changing it.
+    /// What determines the size of a shard's files, unless a fold or a compaction may change it.
     fn resting_state(&self, slot: &ShardStateSlot) -> Option<RestingState> {
         let is_open = self.open.is_open(slot.id);
         let may_fold = is_open && slot.fresh().first().is_some();
