@@ -200,8 +200,8 @@ pub(crate) async fn confirm_vote_is_dropped(
 
     timeout_at(deadline, dropped).await.map_err(|_| {
         let detail = format!(
-            "the change is made, but node {} still has its vote, because too few voters are up: \
-             stop no node, start those that are down, and try again",
+            "the change is made, but node {} still has its vote, because too few voters are up; \
+             help: stop no node, start those that are down, and try again",
             cx.name_of(node)
         );
         cx.failure(Code::DeadlineExceeded, detail)

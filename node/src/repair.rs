@@ -259,7 +259,7 @@ impl RepairService {
         // After a start, an old copy looks current until other members have answered.
         self.membership.await_freshness().await;
         if self.membership.freshness.is_old() {
-            let detail = "the data directory of this node is an old copy: replace the node";
+            let detail = "the data directory of this node is an old copy; help: replace the node";
             return Err(self.cx.failure(Code::NotReady, detail));
         }
         if self.has_unreported_losses() {

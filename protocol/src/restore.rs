@@ -142,7 +142,7 @@ impl<'a> Unfinished<'a> {
     /// restore.
     #[must_use]
     pub fn advice(&self) -> String {
-        format!("database {} is being restored; {}", self.name, self.remedy())
+        format!("database {} is being restored; help: {}", self.name, self.remedy())
     }
 
     /// How to finish or give up the restore.

@@ -256,7 +256,9 @@ pub enum SelectionError {
     #[error("the condition nests more than {MAX_DEPTH} levels deep")]
     TooDeep,
     /// The condition has more than [`MAX_PATTERNS`] regular expressions.
-    #[error("the condition has more than {MAX_PATTERNS} regular expressions; join some with '|'")]
+    #[error(
+        "the condition has more than {MAX_PATTERNS} regular expressions; help: join some with '|'"
+    )]
     TooManyPatterns,
     /// The series keys, or the clock changes of a time zone, are not in ascending order.
     #[error("the {0} must ascend")]

@@ -45,7 +45,7 @@ impl Explanation {
     }
 
     /// Splits a text that a node has sent, in which remedies may follow the facts.
-    pub(crate) fn from_node(text: &str) -> Self {
+    pub fn from_node(text: &str) -> Self {
         let mut pieces = text.split(HELP_SEPARATOR);
         let facts = pieces.next().unwrap_or_default();
         Self::new(facts).advise(pieces.map(Advice::other))

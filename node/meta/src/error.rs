@@ -19,10 +19,10 @@ pub enum MetaError {
         what: &'static str,
     },
     /// The node has neither bootstrapped nor joined yet.
-    #[error("the metadata store has not started: bootstrap or join a cluster first")]
+    #[error("the metadata store has not started; help: bootstrap or join a cluster first")]
     NotStarted,
     /// Another node leads: ask that one.
-    #[error("the metadata leader is the node at {}: ask that node", leader.addr)]
+    #[error("the metadata leader is the node at {}; help: ask that node", leader.addr)]
     Forward {
         /// The leader.
         leader: Peer,
@@ -34,7 +34,7 @@ pub enum MetaError {
     #[error("the metadata request was not answered within the deadline")]
     Deadline,
     /// The encoded command is over the limit.
-    #[error("metadata command of {bytes} bytes is over the limit of {limit}: split it")]
+    #[error("metadata command of {bytes} bytes is over the limit of {limit}; help: split it")]
     TooLarge {
         /// Its size in bytes.
         bytes: usize,
@@ -42,15 +42,17 @@ pub enum MetaError {
         limit: u32,
     },
     /// Members have said that they speak an earlier version, which does not know this change.
-    #[error("this change needs a later version than the one on {nodes}: upgrade every node first")]
+    #[error(
+        "this change needs a later version than the one on {nodes}; help: upgrade every node first"
+    )]
     Earlier {
         /// Their names.
         nodes: String,
     },
     /// It is not known yet whether members know this change.
     #[error(
-        "every member must support this change, and {nodes} did not answer since the upgrade: \
-         start them, or remove those that are gone with 'quorate node-ctl remove'"
+        "every member must support this change, and {nodes} did not answer since the upgrade; \
+         help: start them, or remove those that are gone with 'quorate node-ctl remove'"
     )]
     Unheard {
         /// Their names.
@@ -71,7 +73,9 @@ pub enum MetaError {
         what: &'static str,
     },
     /// The directory belongs to another node.
-    #[error("metadata directory belongs to node id {stored}, not {asked}: use its own directory")]
+    #[error(
+        "metadata directory belongs to node id {stored}, not {asked}; help: use its own directory"
+    )]
     WrongNode {
         /// The node that owns the directory.
         stored: NodeId,
@@ -87,7 +91,9 @@ pub enum MetaError {
         detail: String,
     },
     /// The disk is full or failing. Metadata resumes by itself when the disk recovers.
-    #[error("this node cannot write its metadata until its disk recovers: see 'quorate status'")]
+    #[error(
+        "this node cannot write its metadata until its disk recovers; help: see 'quorate status'"
+    )]
     Disk,
     /// The environment or its content failed.
     #[error("metadata store: {0}")]
@@ -133,8 +139,8 @@ pub enum StoreError {
     Directory(#[from] std::io::Error),
     /// A checksum or an invariant does not hold.
     #[error(
-        "the metadata has a corrupt {what}: restart the node to restore the metadata from the \
-         other members"
+        "the metadata has a corrupt {what}; help: restart the node to restore the metadata from \
+         the other members"
     )]
     Corrupt {
         /// Which record.

@@ -68,7 +68,7 @@ pub(super) fn refusal(
             }
             None => "start another node".to_owned(),
         };
-        return Some(format!("{} is the only voter that is up: {remedy} first", asked.name));
+        return Some(format!("{} is the only voter that is up; help: {remedy} first", asked.name));
     }
     if majority(&staying, up) {
         return None;
@@ -80,8 +80,8 @@ pub(super) fn refusal(
     let names = down.join(" and ");
     let are = if down.len() == 1 { "is" } else { "are" };
     Some(format!(
-        "{names} {are} down, and without {} too few voting nodes would be up: start {first}, or \
-         remove it first with 'quorate node-ctl remove {}'",
+        "{names} {are} down, and without {} too few voting nodes would be up; help: start {first}, \
+         or remove it first with 'quorate node-ctl remove {}'",
         asked.name,
         shell::arguments(&[first], "--yes")
     ))

@@ -76,8 +76,8 @@ pub(super) fn last_undrained_node(map: &ClusterMap, change: &Change) -> Option<S
     let mut takers = map.active_nodes().filter(|member| !map.is_draining(member.id));
     let drained = map.wishes.draining.first().filter(|_| takers.all(|taker| taker.id == *node))?;
     Some(format!(
-        "all members but {} are being drained, so no node could take its shards: add a node, or \
-         end a drain with 'quorate node-ctl drain {}'",
+        "all members but {} are being drained, so no node could take its shards; help: add a node, \
+         or end a drain with 'quorate node-ctl drain {}'",
         map.name_of(*node),
         shell::arguments(&[&map.name_of(drained.node)], "--stop")
     ))

@@ -40,8 +40,8 @@ pub enum ShardError {
         supported: u32,
     },
     /// The directory is damaged, or does not belong to a shard.
-    #[error("{} is not a usable shard directory ({why}); a running node restores it from the \
-             other replicas, and 'quorate status' shows the progress", path.display())]
+    #[error("{} is not a usable shard directory ({why}); a running node restores it from the other \
+         replicas; help: 'quorate status' shows the progress", path.display())]
     BadDirectory {
         /// The directory.
         path: PathBuf,
@@ -189,7 +189,7 @@ pub enum AdmitError {
         retry_after_ms: u32,
     },
     /// Folds of a shard fail or hang, so its fresh data cannot leave memory.
-    #[error("shard {shard} cannot be written to its file; 'quorate status' says why")]
+    #[error("shard {shard} cannot be written to its file; help: 'quorate status' says why")]
     Stalled {
         /// The shard that cannot be folded.
         shard: ShardId,

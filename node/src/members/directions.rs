@@ -44,8 +44,10 @@ pub(crate) async fn check_dialable(cx: &NodeContext, peer: &Peer) -> Result<(), 
     }
     // The refusal is delayed, because the sender retries at once.
     sleep(Duration::from_millis(cx.config.meta.heartbeat_ms / 2)).await;
-    let detail =
-        format!("this node cannot connect to {}; see 'quorate status'", cx.name_of(peer.node));
+    let detail = format!(
+        "this node cannot connect to {}; help: see 'quorate status'",
+        cx.name_of(peer.node)
+    );
     Err(cx.failure(Code::Unavailable, detail))
 }
 

@@ -168,8 +168,9 @@ fn set_serving(dialer: &Dialer, serves: bool) {
 /// [`serving_addr`] parses it, in other releases too, so its wording must stay.
 fn duplicate_message(name: &str, serving: &str, waiting: &str) -> String {
     format!(
-        "two processes are node {name}: the one at {serving} answers, the one at {waiting} waits and serves nothing; stop one \
-         of them (a copied directory makes no further node: that takes an empty --data, a certificate of a new name and --join)"
+        "two processes are node {name}: the one at {serving} answers, the one at {waiting} waits \
+         and serves nothing; help: stop one of them (a copied directory makes no further node: \
+         that takes an empty --data, a certificate of a new name and --join)"
     )
 }
 

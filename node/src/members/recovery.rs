@@ -74,7 +74,8 @@ impl ClusterMembership {
             if newest == self.cx.node {
                 cluster = self.begin_recovery().await?;
             } else {
-                refused = Some(format!("{} has newer metadata: ask that node", name(&map, newest)));
+                refused =
+                    Some(format!("{} has newer metadata; help: ask that node", name(&map, newest)));
             }
         }
 
@@ -124,12 +125,12 @@ impl ClusterMembership {
         if self.cx.meta.has_forgotten() {
             return cannot_report(
                 self.cx.node,
-                "it has lost its metadata, and does not vote: stop it and try again",
+                "it has lost its metadata, and does not vote; help: stop it and try again",
             );
         }
         if self.freshness.is_old() && !self.cx.pool.up().is_empty() {
-            let why =
-                "its data directory is an old copy, which does not vote: stop it and try again";
+            let why = "its data directory is an old copy, which does not vote; help: stop it and try \
+                 again";
             return cannot_report(self.cx.node, why);
         }
 
@@ -151,7 +152,7 @@ impl ClusterMembership {
             },
             None => cannot_report(
                 self.cx.node,
-                "its metadata store is not running: see 'quorate status', and restart it",
+                "its metadata store is not running; help: see 'quorate status', and restart it",
             ),
         }
     }
@@ -273,7 +274,7 @@ fn refusal_by_unlisted(
     let has = if stranger.leader.is_some() { "a working majority" } else { "newer metadata" };
     Some(format!(
         "the data directory of the node that was asked is an old copy: it does not know {who}, \
-         which has {has}; run 'quorate status' with --connect and that address"
+         which has {has}; help: run 'quorate status' with --connect and that address"
     ))
 }
 

@@ -80,7 +80,7 @@ impl ClusterMembership {
     pub(crate) fn superseded(&self) -> Option<String> {
         self.second_cluster.older_member().map(|addr| {
             format!(
-                "this is a second cluster, created by mistake: write to the original one at \
+                "this is a second cluster, created by mistake; help: write to the original one at \
                  {addr}, and see 'quorate status'"
             )
         })

@@ -441,8 +441,8 @@ impl ClusterMembership {
             || (self.freshness.replaced && !self.cx.meta.has_been_led());
         is_replaced.then(|| {
             format!(
-                "the data directory of this node is an old copy with the former id {}, so the \
-                 node must rejoin under a new id: start the members that are down, or name one \
+                "the data directory of this node is an old copy with the former id {}, so the node \
+                 must rejoin under a new id; help: start the members that are down, or name one \
                  with --join HOST:PORT",
                 self.cx.node
             )

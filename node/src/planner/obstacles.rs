@@ -125,8 +125,8 @@ impl Plan<'_> {
 
         match obstacle {
             PlacementObstacle::TooFewNodes(node) => format!(
-                "node {} cannot be drained, because too few other nodes are left for the copies of {shards}: add a \
-                 node, or {}",
+                "node {} cannot be drained, because too few other nodes are left for the copies of \
+                 {shards}; help: add a node, or {}",
                 map.name_of(node),
                 fewer_copies(usize::MAX)
             ),
@@ -135,20 +135,21 @@ impl Plan<'_> {
                 let fewer = (staying > 0).then(|| format!(", or {}", fewer_copies(staying)));
                 format!(
                     "node {} cannot be drained, because no node in a suitable zone has space for \
-                     {shards}: {}{}",
+                     {shards}; help: {}{}",
                     map.name_of(node),
                     more_room(),
                     fewer.unwrap_or_default()
                 )
             }
             PlacementObstacle::NoRoomForCopy { copies } => format!(
-                "no node has space for another copy of {shards}: {}, or {}",
+                "no node has space for another copy of {shards}; help: {}, or {}",
                 more_room(),
                 fewer_copies(copies)
             ),
             PlacementObstacle::NoRoomForBalance(node) => format!(
-                "the rebalance skips node {}, which must keep twice its low_space_bytes free: add \
-                 a node, or free some space on it, and then run 'quorate node-ctl rebalance'",
+                "the rebalance skips node {}, which must keep twice its low_space_bytes free; \
+                 help: add a node, or free some space on it, and then run 'quorate node-ctl \
+                 rebalance'",
                 map.name_of(node)
             ),
             PlacementObstacle::Uploading(node) => format!(
@@ -164,7 +165,9 @@ impl Plan<'_> {
                 };
                 let name = map.name_of(node);
                 let remedy = if_gone_for_good(map, node);
-                format!("node {name} does not answer, which holds up {held}: start it. {remedy}")
+                format!(
+                    "node {name} does not answer, which holds up {held}; help: start it. {remedy}"
+                )
             }
             PlacementObstacle::CopiesLost => {
                 let remedy = restore.unwrap_or_else(|| {
@@ -177,7 +180,8 @@ impl Plan<'_> {
                 format!("{shards} cannot move, because too many copies were lost: {remedy}")
             }
             PlacementObstacle::LastVoter(node) => format!(
-                "node {} cannot leave, because no other node may vote: run 'quorate node-ctl promote {}'",
+                "node {} cannot leave, because no other node may vote; help: run 'quorate node-ctl \
+                 promote {}'",
                 map.name_of(node),
                 shell::operand(receivers().next().map_or("NODE", |other| &other.name))
             ),

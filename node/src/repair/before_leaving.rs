@@ -146,9 +146,9 @@ impl RepairService {
                 let name = map.name_of(node);
                 let shard = shard.id;
                 format!(
-                    "{name} may be the only node that has some points of shard {shard}: {why}. \
-                     Start the nodes with its other replicas, or force it with 'quorate node-ctl \
-                     leave {}'",
+                    "{name} may be the only node that has some points of shard {shard}: {why}; \
+                     help: start the nodes with its other replicas, or force it with 'quorate \
+                     node-ctl leave {}'",
                     shell::arguments(&[&name], "--yes")
                 )
             })?;

@@ -212,7 +212,8 @@ pub(super) async fn accept_own_loss(
     let shards = &repairs.shards;
     if shards.damaged().contains(&shard) || shards.with_damaged_blocks().contains(&shard) {
         let detail = format!(
-            "the only copy of shard {shard} has damaged files: stop its node, move the shard's directory away, and start it"
+            "the only copy of shard {shard} has damaged files; help: stop its node, move the \
+             shard's directory away, and start it"
         );
         return Err(cx.failure(Code::Io, detail));
     }

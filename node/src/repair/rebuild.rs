@@ -123,8 +123,8 @@ enum RoundError {
     /// An operator has accepted losing the data of the owners that are down. But `owner` is up and
     /// cannot be compared, so going on would lose its data too.
     #[error(
-        "node {owner} is up, but its replica cannot be compared ({why}), so its points could be \
-         lost: fix that, or stop the node if its replica is lost"
+        "node {owner} is up, but its replica cannot be compared, so its points could be lost: \
+         {why}; help: fix that, or stop the node if its replica is lost"
     )]
     LiveOwnerNotCompared { owner: String, why: String },
     #[error("{0}")]

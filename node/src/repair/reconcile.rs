@@ -51,7 +51,7 @@ const MAX_ATTEMPTS: u32 = 3;
 pub(super) enum ReconcileError {
     #[error("it is not connected")]
     Down,
-    #[error("its disk has failed or hangs; see 'quorate status'")]
+    #[error("its disk has failed or hangs; help: see 'quorate status'")]
     Sick,
     #[error("the repair waits for hints whose delivery is rate-limited")]
     Postponed,

@@ -165,8 +165,8 @@ impl RepairService {
         }
         let next = if is_alone {
             format!(
-                "it has no other copy; 'quorate repair {shard} --accept-loss' lets it continue \
-                 with the remaining data"
+                "it has no other copy; help: 'quorate repair {shard} --accept-loss' lets it \
+                 continue with the remaining data"
             )
         } else {
             "they are not fully restored yet".to_owned()

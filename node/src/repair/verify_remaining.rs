@@ -50,7 +50,7 @@ const MAX_RESULT_AGE: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum CopyNotIntact {
     #[error(
-        "the remaining replica on node {0} is damaged, and must be repaired first; 'quorate \
+        "the remaining replica on node {0} is damaged, and must be repaired first; help: 'quorate \
          status' shows the progress"
     )]
     Damaged(String),
@@ -133,7 +133,7 @@ impl RepairService {
                 .map(|(report, _)| report.found)
                 .map_err(|error| (error.code(), error.to_string()))
         } else {
-            Err((Code::Unavailable, "it is down; start it".to_owned()))
+            Err((Code::Unavailable, "it is down; help: start it".to_owned()))
         };
         check_verification(name, found)
     }
@@ -164,7 +164,7 @@ impl RepairService {
         if owner == self.cx.node {
             return Ok(self.has_damage(shard, i64::MIN, i64::MAX));
         }
-        let connection = self.cx.connection(owner).ok_or("it is down; start it")?;
+        let connection = self.cx.connection(owner).ok_or("it is down; help: start it")?;
         let deadline = Instant::now() + MARKS_TIMEOUT;
         let answer = connection.exchange(&Marks {}, Bytes::new(), deadline, MARKS_BYTES).await;
         let (_, list) = answer.map_err(|error| error.to_string())?;

@@ -215,8 +215,8 @@ pub(super) async fn dispatch(
                 let level = work.cx.meta.level();
                 if minor < level {
                     let detail = format!(
-                        "this cluster needs protocol 1.{level}, but the node speaks 1.{minor}: \
-                         install the version that the members run"
+                        "this cluster needs protocol 1.{level}, but the node speaks 1.{minor}; \
+                         help: install the version that the members run"
                     );
                     return Err(work.cx.failure(Code::Unsupported, detail));
                 }

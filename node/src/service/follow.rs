@@ -69,7 +69,7 @@ impl NodeServices {
         let ended = tokio::select! {
             biased;
             ended = self.feeds.serve(&self.cx, request, condition, &flow_control, &mut subscriber) => ended,
-            () = stopping => Ok(self.cx.failure(Code::ShuttingDown, "use another replica")),
+            () = stopping => Ok(self.cx.failure(Code::ShuttingDown, "this node stops; help: use another replica")),
         };
         if let Ok(failure) = ended {
             reply.fail(failure).await;

@@ -76,7 +76,9 @@ impl NodeServices {
             () = leaderless => Code::NoLeader,
             () = resigned => Code::NoLeader,
         };
-        reply.fail(self.cx.failure(code, "watch another node")).await;
+        reply
+            .fail(self.cx.failure(code, "this node ends the watch; help: watch another node"))
+            .await;
     }
 
     /// Sends each update after the index `have`, and waits for more. It returns only with an error.

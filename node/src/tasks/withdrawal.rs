@@ -152,7 +152,7 @@ impl DiskHealthMonitor {
         let (code, retry_after_ms) =
             if is_poisoned { (Code::Poisoned, 0) } else { (Code::Io, RETRY_MS) };
         is_refused.then(|| {
-            let failure = self.cx.failure(code, format!("{cause}; see 'quorate status'"));
+            let failure = self.cx.failure(code, format!("{cause}; help: see 'quorate status'"));
             Failure { retry_after_ms, ..failure }
         })
     }

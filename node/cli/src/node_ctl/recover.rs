@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use clap::Args;
-use quorate_client::{Client, Env};
+use quorate_client::{Client, Env, error::Explanation};
 use quorate_protocol::{
     id::{ClusterId, NodeId},
     map::ClusterMap,
@@ -73,7 +73,7 @@ async fn recover(
     let map = client.map();
     let (status_report, standings) = client.admin().recovery_status(ANSWER_TIMEOUT).await?;
     if let Some(why) = status_report.refused {
-        return Err(Fail::failed(format!("nothing was changed: {why}")));
+        return Err(refusal(&why));
     }
     if !args.yes {
         eprint!("{}", summary(&map, &standings, status_report.newest));
@@ -81,7 +81,7 @@ async fn recover(
     }
     let begun = client.admin().recover(status_report.newest, ANSWER_TIMEOUT).await?;
     if let Some(why) = begun.refused {
-        return Err(Fail::failed(format!("nothing was changed: {why}")));
+        return Err(refusal(&why));
     }
     wait_until_leader(client, status_report.newest).await?;
     Ok((map, status_report.newest, begun.cluster))
@@ -108,6 +108,13 @@ async fn wait_until_leader(client: &Client, node: NodeId) -> Result<(), Fail> {
 
 fn name(map: &ClusterMap, node: NodeId) -> String {
     map.node(node).map_or_else(|| format!("node {node}"), |node| node.name.clone())
+}
+
+/// The failure for a node's reason to refuse the recovery.
+fn refusal(why: &str) -> Fail {
+    let why =
+        Explanation::from_node(why).map_facts(|facts| format!("nothing was changed: {facts}"));
+    Fail::Failed(why.into())
 }
 
 /// Describes the state of each node, and what a recovery may lose.

@@ -21,7 +21,7 @@ pub enum EnvError {
     },
     /// The disk is full, or the map has reached its largest size. Nothing was written; the same
     /// write succeeds once there is room.
-    #[error("no space for {} ({cause}): free disk space or raise max_map_bytes", path.display())]
+    #[error("no space for {} ({cause}); help: free disk space or raise max_map_bytes", path.display())]
     Full {
         /// The environment's directory.
         path: PathBuf,

@@ -148,8 +148,8 @@ fn record(map: &mut ClusterMap, mut new: Certificate) -> Result<(), ChangeRefusa
         }
     } else if recorded.count() >= MAX_CERTIFICATES {
         let detail = format!(
-            "a cluster records at most {MAX_CERTIFICATES} certificates: revoke further ones with \
-             'quorate certs revoke --dir'"
+            "a cluster records at most {MAX_CERTIFICATES} certificates; help: revoke further ones \
+             with 'quorate certs revoke --dir'"
         );
         return Err(refuse(Code::LimitExceeded, detail));
     }

@@ -252,8 +252,9 @@ fn check_room(
     }
     let most = most >> 20;
     let way_out = way_out(map);
-    let detail =
-        format!("the {keeper} has reached its limit of {most} MiB of deletion records; {way_out}");
+    let detail = format!(
+        "the {keeper} has reached its limit of {most} MiB of deletion records; help: {way_out}"
+    );
     Err(refuse(Code::LimitExceeded, detail))
 }
 

@@ -46,8 +46,8 @@ pub(super) fn revoke(
     let known = map.grants_of(client).map(|grants| grants.as_ref().clone());
     let none = || {
         let detail = format!(
-            "client {client} has only the rights of its certificate: grant it the rights that it \
-             should keep, or revoke everything"
+            "client {client} has only the rights of its certificate; help: grant it the rights \
+             that it should keep, or revoke everything"
         );
         refuse(Code::Invalid, detail)
     };
@@ -79,8 +79,8 @@ pub(super) fn revoke(
             let mut grants = known.ok_or_else(none)?;
             if !grants.all.and(access).is_none() {
                 let detail = format!(
-                    "client {client} has a grant for all databases: grant it those that it should \
-                     keep, then revoke the grant for all"
+                    "client {client} has a grant for all databases; help: grant it those that it \
+                     should keep, then revoke the grant for all"
                 );
                 return Err(refuse(Code::Invalid, detail));
             }
@@ -142,7 +142,7 @@ pub(super) fn put(map: &mut ClusterMap, grants: ClientGrants) -> Result<Outcome,
     let all: usize = map.grants.iter().map(|grants| grants.databases.len()).sum();
     if grants.databases.len() > before && all - before + grants.databases.len() > MAX_GRANTS {
         let detail = format!(
-            "the limit of {MAX_GRANTS} grants for single databases is reached: grant all \
+            "the limit of {MAX_GRANTS} grants for single databases is reached; help: grant all \
              databases, or revoke some"
         );
         return Err(refuse(Code::LimitExceeded, detail));

@@ -116,8 +116,8 @@ fn check_removable(map: &ClusterMap, id: NodeId) -> Result<(), ChangeRefusal> {
     Err(refuse(
         Code::Invalid,
         format!(
-            "{who} cannot leave yet: {} {why}{more}. Keep the other replicas up and try again. If \
-             the disk of {who} is lost, start {who} with an empty data directory instead",
+            "{who} cannot leave yet: {} {why}{more}; help: keep the other replicas up and try \
+             again. If the disk of {who} is lost, start {who} with an empty data directory instead",
             whole::name(first)
         ),
     ))
@@ -130,8 +130,8 @@ fn sole_owner(map: &ClusterMap, id: NodeId, only: &[String]) -> String {
     let named: Vec<&str> = only.iter().take(MAX_NAMED_SHARDS).map(String::as_str).collect();
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     format!(
-        "node {name} has the only replica of {}: {}{more}. While it runs, 'quorate node-ctl drain \
-         {}' moves them. {}",
+        "node {name} has the only replica of {}: {}{more}; help: while it runs, 'quorate node-ctl \
+         drain {}' moves them. {}",
         counted(only.len(), "shard"),
         named.join(", "),
         shell::operand(&name),

@@ -39,7 +39,7 @@ pub(super) fn add(
         if !is_member {
             return Err(refuse(
                 Code::AlreadyExists,
-                format!("node {name} has left: join with a new name and an empty directory"),
+                format!("node {name} has left; help: join with a new name and an empty directory"),
             ));
         }
         if let Some(replaced) = replaced {

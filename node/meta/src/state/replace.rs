@@ -57,7 +57,10 @@ pub(super) fn replace(
                 )
             }
             None => {
-                format!("node {} has left: join with a new name and an empty directory", lost.name)
+                format!(
+                    "node {} has left; help: join with a new name and an empty directory",
+                    lost.name
+                )
             }
         };
         return Err(refuse(Code::AlreadyExists, detail));

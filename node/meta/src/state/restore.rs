@@ -86,7 +86,8 @@ pub(super) fn check_unreserved(map: &ClusterMap, name: &str) -> Result<(), Chang
     let mut restores = similar.filter_map(|database| Unfinished::of(database));
     let Some(restore) = restores.find(|restore| restore.name == name) else { return Ok(()) };
     let detail = format!(
-        "database {name} is being restored: finish that restore, or give it up with 'quorate db drop {}'",
+        "database {name} is being restored; help: finish that restore, or give it up with 'quorate \
+         db drop {}'",
         shell::operand(&restore.working_name())
     );
     Err(refuse(Code::AlreadyExists, detail))
@@ -109,7 +110,8 @@ fn begin(
 
     if map.database_named(name).is_some() {
         let detail = format!(
-            "database {name} exists, and a restore overwrites nothing: restore under another name, or drop it first"
+            "database {name} exists, and a restore overwrites nothing; help: restore under another \
+             name, or drop it first"
         );
         return Err(refuse(Code::AlreadyExists, detail));
     }

@@ -42,17 +42,17 @@ pub(super) fn create(
             return Ok(Outcome::Done);
         }
         let detail = if known.name == request.name {
-            format!("token {} exists: revoke it first, or choose another name", known.name)
+            format!("token {} exists; help: revoke it first, or choose another name", known.name)
         } else {
             format!(
-                "token {} already has this secret: revoke it first, or choose another secret",
+                "token {} already has this secret; help: revoke it first, or choose another secret",
                 known.name
             )
         };
         return Err(refuse(Code::AlreadyExists, detail));
     }
     if map.tokens.len() >= MAX_TOKENS {
-        let detail = format!("the limit of {MAX_TOKENS} tokens is reached: revoke some");
+        let detail = format!("the limit of {MAX_TOKENS} tokens is reached; help: revoke some");
         return Err(refuse(Code::LimitExceeded, detail));
     }
     check_room(map, &token)?;
@@ -144,8 +144,8 @@ fn check_room(map: &ClusterMap, token: &Token) -> Result<(), ChangeRefusal> {
     let named: usize = others.map(|known| known.databases.len()).sum();
     if named + token.databases.len() > MAX_GRANTS {
         let detail = format!(
-            "the limit of {MAX_GRANTS} grants of tokens for single databases is reached: allow \
-             all databases, or revoke some"
+            "the limit of {MAX_GRANTS} grants of tokens for single databases is reached; help: \
+             allow all databases, or revoke some"
         );
         return Err(refuse(Code::LimitExceeded, detail));
     }

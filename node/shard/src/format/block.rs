@@ -70,7 +70,7 @@ pub(crate) enum InvalidBlock {
     #[error("the block's checksum does not match")]
     BadChecksum,
     /// The block has a format that this release does not know.
-    #[error("block format {0} is unknown to this version; upgrade this node")]
+    #[error("block format {0} is unknown to this version; help: upgrade this node")]
     UnknownFormat(u8),
     /// The bytes end too early.
     #[error("the block ends too early")]

@@ -20,7 +20,7 @@ impl StoreState {
     pub(crate) fn poison(&self, slot: &ShardStateSlot, cause: &dyn Display) -> ShardError {
         self.open.mark_poisoned(slot.id);
         let advice = "check the disk, then restart the node";
-        slot.health.set_poison(&format!("a sync failed ({cause}); {advice}"))
+        slot.health.set_poison(&format!("a sync failed ({cause}); help: {advice}"))
     }
 
     /// Stops a shard whose files are damaged, and reports that it may lack any of its data.
@@ -97,8 +97,8 @@ fn damage_advice(error: &ShardError, path: &Path) -> String {
     };
     format!(
         "its files are damaged ({why}); the node rebuilds the shard once all its other replicas \
-         are up. If it has none, stop the node, move {} away, start it, and load a backup with \
-         'quorate write'",
+         are up; help: if it has none, stop the node, move {} away, start it, and load a backup \
+         with 'quorate write'",
         path.display()
     )
 }

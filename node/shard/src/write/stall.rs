@@ -94,7 +94,7 @@ impl Drop for OnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let shard = self.shard;
-            let cause = "a flush panicked; restart the node".into();
+            let cause = "a flush panicked; help: restart the node".into();
             self.stalls
                 .0
                 .locked()
