@@ -157,20 +157,20 @@ pub struct GatewayConfig {
     /// Combinations of database, policy and level whose small requests share batches. Default 64.
     /// Requests of further ones are batches of their own.
     pub shared_writers: u32,
-    /// Bytes for the cache of series that Prometheus has sent, and as many for the cache of line
-    /// protocol. The gateway need not parse the labels of a cached series again. Each cache may
-    /// also use what the other leaves free. Default: derived from `memory`. A series takes about
-    /// 150 bytes and the text of its labels in each copy; 0 turns the caches off. A full cache of
-    /// Prometheus series keeps them, and learns no others until a quarter of them have ended, which
-    /// it notices within 16 samples for each cached series. A cache that is not used for 30 s is
-    /// freed.
+    /// Bytes for the cache of the series of remote write and OTLP, and as many for the cache of
+    /// line protocol. The gateway need not parse the labels of a cached series again. Each cache
+    /// may also use what the other leaves free. Default: derived from `memory`. A series takes
+    /// about 150 bytes and the text of its labels in each copy; 0 turns the caches off. When the
+    /// first cache is full, it keeps its series, and learns no others until a quarter of them have
+    /// ended, which it notices within 16 samples for each cached series. A cache that is not used
+    /// for 30 s is freed.
     pub known_series_bytes: u32,
-    /// Copies of the cache of Prometheus series, which share `known_series_bytes`. A request uses
-    /// one copy exclusively while its samples are encoded. Default 0: one for every two CPU cores,
-    /// at least one and at most four, and fewer if the series do not fit.
+    /// Copies of the cache of remote write and OTLP, which share `known_series_bytes`. A request
+    /// uses one copy exclusively while its samples are encoded. Default 0: one for every two CPU
+    /// cores, at least one and at most four, and fewer if the series do not fit.
     pub known_series_copies: u16,
-    /// How long a request of Prometheus waits for a copy while others use them, in milliseconds.
-    /// Default 50. After that it reads all of its labels, which takes three times the CPU time.
+    /// How long a request waits for a copy while others use them, in milliseconds. Default 50.
+    /// After that it reads all of its labels, which takes up to three times the CPU time.
     pub known_series_wait_ms: u64,
     /// The limits of queries.
     pub query: Limits,

@@ -1,11 +1,13 @@
 //! The endpoints that take points.
 //!
 //! `lines`, `prometheus` and `otlp` each parse one format. `batching` cuts a request into batches,
-//! and `pipeline` keeps several of them in flight to the `store`.
+//! and `pipeline` keeps several of them in flight to the `store`. `cached` does that with the series
+//! of earlier requests.
 //!
 //! Invariant: a request succeeds only when its stored points have reached the consistency level.
 
 mod batching;
+mod cached;
 mod fuzzing;
 pub(crate) mod lines;
 pub(crate) mod otlp;

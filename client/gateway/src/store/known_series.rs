@@ -1,5 +1,5 @@
-//! The cache of the series in earlier Prometheus requests: a few batches, each with the
-//! [index](super::series_index) of its series.
+//! The cache of the series in earlier requests of remote write and OTLP: a few batches, each with
+//! the [index](super::series_index) of its series.
 //!
 //! Invariants:
 //!
@@ -44,6 +44,8 @@ struct CachedBatchPool {
     batches: Vec<(CachedBatch, Instant)>,
     /// The number of batches that may exist. They get equal shares of the allowance.
     batch_limit: u16,
+    /// The number of columns in the batch that was kept last.
+    column_count: usize,
     /// The time at which a request last asked for a batch.
     last_requested_at: Option<Instant>,
 }
@@ -80,6 +82,7 @@ impl KnownSeries {
         let pool = CachedBatchPool {
             batches: Vec::new(),
             batch_limit: max_batches,
+            column_count: 0,
             last_requested_at: None,
         };
         Self {
@@ -111,24 +114,17 @@ impl KnownSeries {
             return None;
         }
 
+        // Each column of a cached batch costs a request about as much time as parsing one byte
+        // without the cache. So a batch with very many columns would slow a small request down.
+        if bytes < self.pool.locked().column_count {
+            return None;
+        }
+
         let permits = u32::from(self.max_batches / batch_limit);
         if bytes < MIN_BYTES_TO_WAIT {
-            // Each measurement of a cached batch costs a request about as much time as parsing one
-            // byte without the cache. So a batch with very many measurements would slow a small
-            // request down.
-            let is_worthwhile = bytes >= self.next_measurements();
-            return self.permits.try_acquire_many(permits).ok().filter(|_| is_worthwhile);
+            return self.permits.try_acquire_many(permits).ok();
         }
         timeout(wait, self.permits.acquire_many(permits)).await.ok()?.ok()
-    }
-
-    /// The number of measurements in the batch that [`Self::take`] returns next.
-    fn next_measurements(&self) -> usize {
-        self.pool
-            .locked()
-            .batches
-            .last()
-            .map_or(0, |(cached, ..)| cached.batch.measurements().len())
     }
 
     /// A cached batch, or an empty batch if there is none.
@@ -151,6 +147,8 @@ impl KnownSeries {
     pub(crate) fn keep(&self, mut cached: CachedBatch) {
         // Large batches are freed after the lock is released.
         let mut dropped = Vec::new();
+        let measurements = cached.batch.measurements().iter();
+        let column_count = measurements.map(|measurement| measurement.columns().len()).sum();
         let mut pool = self.pool.locked();
 
         // Another batch may have freed capacity for this one meanwhile.
@@ -170,6 +168,9 @@ impl KnownSeries {
             && cached.series_index.bytes() <= self.bytes_per_batch(pool.batch_limit)
         {
             pool.batches.push((cached, Instant::now()));
+            pool.column_count = column_count;
+        } else {
+            pool.column_count = 0;
         }
         while pool.batches.len() > usize::from(pool.batch_limit) {
             let sizes = pool.batches.iter().map(|(cached, _)| cached.series_index.bytes());
@@ -188,6 +189,9 @@ impl KnownSeries {
         let mut pool = self.pool.locked();
         let old = pool.batches.partition_point(|(_, used)| used.elapsed() >= UNUSED_FOR);
         let _dropped: Vec<_> = pool.batches.drain(..old).collect();
+        if pool.batches.is_empty() {
+            pool.column_count = 0;
+        }
         if pool.batches.is_empty()
             && pool.last_requested_at.is_none_or(|at| at.elapsed() >= UNUSED_FOR)
         {

@@ -1,4 +1,5 @@
-//! Divides memory between the two caches of series, for line protocol and for Prometheus.
+//! Divides memory between the two caches of series: that of line protocol, and that of remote
+//! write and OTLP.
 //!
 //! Invariant: a cache may use the memory that the other cache does not claim. A cache claims the
 //! memory that it holds, and capacity to grow to half of the total. So a cache that is alone gets

@@ -1,6 +1,6 @@
-//! Finds the series of one cached batch by their labels, as remote write 1.0 encodes them. A hit
-//! skips parsing, checking and sorting the labels, which is more than half of the work of a
-//! request.
+//! Finds the series of one cached batch by their labels, as remote write 1.0 encodes them, or by
+//! the attributes of OTLP. A hit skips parsing, checking and sorting them, which is more than half
+//! of the work of a request.
 //!
 //! Invariants:
 //!
@@ -33,8 +33,28 @@ pub(crate) struct SeriesSlot {
     pub(crate) field: ColumnRef,
 }
 
+/// How many series of a request the cache knew, and what became of the others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CacheLookups {
+    pub(crate) hits: u64,
+    pub(crate) learned: u64,
+    /// The series that were parsed without being learned, because the cache was full, busy or off.
+    pub(crate) bypassed: u64,
+}
+
+impl CacheLookups {
+    /// Adds the counts to the metric.
+    pub(crate) fn report(self) {
+        let outcomes = [("hit", self.hits), ("learned", self.learned), ("bypassed", self.bypassed)];
+        for (outcome, series) in outcomes.into_iter().filter(|(_, series)| *series > 0) {
+            metrics::counter!("quorate_gateway_series_cache_total", "outcome" => outcome)
+                .increment(series);
+        }
+    }
+}
+
 /// The keyed hash of a series' labels. It is no `u128`, whose alignment would waste memory.
-type LabelsHash = (u64, u64);
+pub(crate) type LabelsHash = (u64, u64);
 
 #[derive(Debug)]
 struct CachedSeries {
@@ -188,7 +208,7 @@ impl SeriesIndex {
         self.positions.find(hash.0, is_same).map(|at| *at as usize)
     }
 
-    fn hash(&self, labels: &[u8]) -> LabelsHash {
+    pub(crate) fn hash(&self, labels: &[u8]) -> LabelsHash {
         self.hasher.hash(labels).as_u64()
     }
 

@@ -4,12 +4,19 @@
 //! long name a million times with a one-byte reference. Under a small memory budget batches are
 //! smaller, so that one takes about a quarter of the budget at most.
 
+use std::mem;
+
 use quorate_client::{Batch, write::Version};
 
 use crate::{
     encoding::protobuf::MalformedBody,
     http::memory_budget::MemoryBudget,
-    store::{BatchWriteOutcome, RejectedPoints, spare_batches::BatchLoan},
+    store::{
+        BatchWriteOutcome, RejectedPoints,
+        known_series::CachedBatch,
+        series_index::{CacheLookups, SeriesIndex, SeriesSlot},
+        spare_batches::BatchLoan,
+    },
 };
 
 /// The memory of a point that has a measurement of its own, in bytes.
@@ -45,6 +52,11 @@ impl BatchLimits {
 pub(crate) struct BatchIntake {
     /// The batch that is being filled.
     pub(crate) batch: Batch,
+    /// The cached series of that batch. It is off if the batch is not from the cache.
+    pub(crate) series_index: SeriesIndex,
+    /// The cached series of the batch that was taken last.
+    taken_index: SeriesIndex,
+    pub(crate) lookups: CacheLookups,
     pub(crate) limits: BatchLimits,
     /// Points that were read for this batch, whether they are in it or not.
     points: usize,
@@ -65,8 +77,8 @@ pub(crate) struct BatchIntake {
 
 impl BatchIntake {
     /// Begins with this batch, which has no rows.
-    pub(crate) fn with(batch: Batch) -> Self {
-        Self { batch, ..Self::default() }
+    pub(crate) fn with(CachedBatch { batch, series_index }: CachedBatch) -> Self {
+        Self { batch, series_index, ..Self::default() }
     }
 
     /// Whether the batch has reached its limit on points or on cost.
@@ -93,17 +105,54 @@ impl BatchIntake {
         self.cost += bytes;
     }
 
+    /// Adds a series of the batch to the cache under `key`, if the cache has capacity.
+    pub(crate) fn learn(&mut self, key: &[u8], slot: SeriesSlot) {
+        if self.series_index.learn(key, slot) {
+            self.lookups.learned += 1;
+        } else {
+            self.lookups.bypassed += 1;
+        }
+    }
+
     /// Takes the current batch, and starts an empty one.
     pub(crate) fn take(&mut self) -> Batch {
         self.was_full = self.is_full();
         self.points = 0;
         self.cost = 0;
-        std::mem::take(&mut self.batch)
+        self.taken_index = mem::take(&mut self.series_index);
+        mem::take(&mut self.batch)
     }
 
     /// Takes the last batch, unless it is empty.
     pub(crate) fn rest(&mut self) -> Option<Batch> {
-        Some(self.take()).filter(|batch| !batch.is_empty())
+        (!self.batch.is_empty()).then(|| self.take())
+    }
+
+    /// Takes back the batch that was taken last, and fills it again if its series are cached.
+    pub(crate) fn give_back(&mut self, mut batch: Batch) {
+        let mut index = mem::take(&mut self.taken_index);
+        // Otherwise a long request would keep all of its series until its end.
+        if index.recycle(&mut batch) {
+            self.batch = batch;
+            self.series_index = index;
+        } else {
+            self.series_index = index.emptied();
+        }
+    }
+
+    /// Takes the batch and its index for the cache, without the rows that were not sent.
+    pub(crate) fn take_cached(&mut self) -> CachedBatch {
+        // Refused points add series too, which must count towards the size of the cache.
+        if self.cost > 0 {
+            let unsent = self.take();
+            self.give_back(unsent);
+        }
+        CachedBatch { batch: self.take(), series_index: mem::take(&mut self.taken_index) }
+    }
+
+    /// The approximate cost of the current batch, in bytes.
+    pub(crate) const fn cost(&self) -> usize {
+        self.cost
     }
 
     /// Adds the outcome of a written batch.
@@ -138,7 +187,4 @@ pub(crate) trait BatchSource {
     fn loan(&mut self) -> Option<BatchLoan> {
         None
     }
-
-    /// Takes a batch back that has been sent, for a request that can use it again.
-    fn give_back(&mut self, _: Batch) {}
 }

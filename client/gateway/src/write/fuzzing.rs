@@ -11,7 +11,7 @@ use super::batching::BatchSource;
 pub(crate) fn drain(request: &mut impl BatchSource, each: &mut dyn FnMut(&Batch)) -> Option<usize> {
     while let Some(batch) = request.next_batch().ok()? {
         each(&batch);
-        request.give_back(batch);
+        request.intake().give_back(batch);
     }
     let rejected = &request.intake().rejected;
     drop((rejected.reasons(), rejected.hint()));

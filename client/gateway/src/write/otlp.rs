@@ -8,7 +8,7 @@
 //! the data points, `attributes` builds their tags, `point` and `exponential` read their values,
 //! and `number` converts those to the types of their fields. `streams` finds the streams that share
 //! a series, and `collisions` adds them up. `mapping` builds the rows, some of them with
-//! `annotations`, and `response` builds the response.
+//! `annotations`, and finds cached series by their `identity`. `response` builds the response.
 
 use bytes::Bytes;
 use hyper::{HeaderMap, header::CONTENT_TYPE};
@@ -17,13 +17,14 @@ use quorate_protocol::map::Schema;
 
 use super::{
     batching::{BatchIntake, BatchLimits, BatchSource},
-    pipeline,
+    cached,
+    pipeline::WriteContext,
 };
 use crate::{
     http::{answer::HttpAnswer, body, memory_budget::MemoryBudget, refusal::HttpRefusal},
     request::AdmittedRequest,
     shared::SharedGatewayState,
-    store,
+    store::known_series::CachedBatch,
 };
 
 pub(crate) mod annotations;
@@ -31,6 +32,7 @@ mod attributes;
 mod collisions;
 mod exponential;
 pub(crate) mod fuzzing;
+mod identity;
 mod json;
 mod mapping;
 mod number;
@@ -81,14 +83,12 @@ async fn store(
     let to = shared.store.find(to, &author, deadline).await?;
     let map = shared.store.client().map();
     let schema = map.schema_named(&to.database, to.policy.as_deref());
-    let mut mapping = map_rows(&body.bytes, schema, &request.memory_budget).await?;
-    let context = pipeline::WriteContext {
-        shared,
-        memory_budget: &request.memory_budget,
-        caller: &request.caller,
-    };
-    pipeline::write(context, &to, &mut mapping, deadline).await?;
-    Ok(mapping.intake)
+    let memory_budget = &request.memory_budget;
+    let open = |cached| map_rows(&body.bytes, schema, memory_budget, cached);
+    let context = WriteContext { shared, memory_budget, caller: &request.caller };
+    let written = cached::write(context, &to, body.bytes.len(), deadline, open).await?;
+    written.result?;
+    Ok(written.request.intake)
 }
 
 /// Prepares the rows of a request. Most requests are one batch in which each series occurs once.
@@ -97,16 +97,17 @@ async fn map_rows<'a>(
     body: &'a Bytes,
     schema: Option<Schema<'a>>,
     memory_budget: &MemoryBudget,
+    cached: CachedBatch,
 ) -> Result<OtlpRowMapping<'a>, HttpRefusal> {
-    let mut mapping = OtlpRowMapping::new(body, schema, None);
-    mapping.intake.limits = BatchLimits::within(memory_budget);
+    let limits = BatchLimits::within(memory_budget);
+    let mut mapping = OtlpRowMapping::new(body, schema, None, cached);
+    mapping.intake.limits = limits;
     let filled = mapping.fill_batch();
     if filled.is_ok() && mapping.has_each_series_once() {
         return Ok(mapping);
     }
 
-    let kept_bytes = store::memory(&mapping.intake.batch) + mapping.kept_bytes();
-    let _kept = memory_budget.take_for_work(kept_bytes)?;
+    let _kept = memory_budget.take_for_work(mapping.intake.cost() + mapping.kept_bytes())?;
     let bytes = body.clone();
     let memory_budget = memory_budget.clone();
     let collisions =
@@ -114,7 +115,8 @@ async fn map_rows<'a>(
 
     // A malformed request is read again, so that the pipeline meets its error.
     if filled.is_err() || collisions.is_some() {
-        mapping = OtlpRowMapping::new(body, schema, collisions);
+        mapping = OtlpRowMapping::new(body, schema, collisions, mapping.intake.take_cached());
+        mapping.intake.limits = limits;
     }
     Ok(mapping)
 }

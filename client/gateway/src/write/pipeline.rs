@@ -293,7 +293,7 @@ pub(crate) async fn send(
                 .sent
                 .push((shared.store.send_before_reuse(to, &batch, deadline).await, batch.rows()));
         }
-        request.give_back(batch);
+        request.intake().give_back(batch);
         if request.intake().was_full {
             sent_batches.is_divided = true;
             yield_now().await;

@@ -4,25 +4,20 @@
 //! never store a sample, the answer is 400: it names the series and says how many samples are
 //! stored, and Prometheus continues with newer samples. The other series of the request are stored.
 //! Every answer to version 2.0 counts exactly the samples that have reached the level, and a
-//! request of that version gets 400 if it has exemplars, which are not stored. If rows fail, the
-//! request is written again without its cached series, which another request may be using by then.
+//! request of that version gets 400 if it has exemplars, which are not stored.
 //!
 //! Reading order: `message` parses both versions, `labels` validates the labels of one series, and
 //! `mapping` makes rows.
 
-use std::time::Duration;
+use std::future::ready;
 
 use hyper::{
     HeaderMap,
     header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue},
 };
 use quorate_client::admin::Access;
-use tokio::time::Instant;
 
-use super::{
-    batching::BatchLimits,
-    pipeline::{self, WriteAttemptState},
-};
+use super::{batching::BatchLimits, cached, pipeline::WriteContext};
 use crate::{
     http::{
         answer::{self, HttpAnswer, InfluxDialect},
@@ -32,7 +27,6 @@ use crate::{
     },
     request::AdmittedRequest,
     shared::SharedGatewayState,
-    store::{WriteDestination, known_series::CachedBatch},
 };
 
 pub(crate) mod fuzzing;
@@ -58,10 +52,6 @@ const HISTOGRAMS_HEADER: HeaderName =
 const EXEMPLARS_HEADER: HeaderName =
     HeaderName::from_static("x-prometheus-remote-write-exemplars-written");
 
-/// The most that a batch of version 2.0 may cost for each byte of its request. A series of 35 bytes
-/// costs about 650.
-const COST_PER_BYTE: usize = 32;
-
 /// Writes the samples of a request.
 pub(crate) async fn write(
     shared: &SharedGatewayState,
@@ -80,85 +70,21 @@ pub(crate) async fn write(
     let bytes = body.bytes.clone();
     body.share.grow(RemoteWriteMessage::memory(version, &bytes))?;
 
-    // Try the fast path with the cache of series first. If it gives up, write the whole request
-    // without the cache.
-    let context = pipeline::WriteContext { shared, memory_budget, caller };
-    let mut first = WriteAttemptState::default();
-    if let Some(answer) = write_known(context, &to, version, &bytes, deadline, &mut first).await? {
-        return Ok(answer);
-    }
-
-    let mut mapping =
-        RemoteWriteMapping::new(RemoteWriteMessage::read(version, &bytes), CachedBatch::default());
-    mapping.intake.version = first.again;
-    let deadline = shared.with_time_left(deadline);
-    let written = pipeline::write(context, &to, &mut mapping, deadline).await;
-    mapping.lookups.report();
-
-    if first.is_in_doubt {
-        mapping.intake.rejected.note_earlier_doubt();
-    }
-    // The samples that the first attempt has stored still count if the second attempt fails early.
-    if written.is_err() {
-        mapping.intake.stored = mapping.intake.stored.max(first.stored);
-    }
-    Ok(answer(&mapping, version, written))
+    let open = |cached| {
+        let mut mapping =
+            RemoteWriteMapping::new(RemoteWriteMessage::read(version, &bytes), cached);
+        mapping.intake.limits = BatchLimits::within(memory_budget);
+        ready(Ok(mapping))
+    };
+    let context = WriteContext { shared, memory_budget, caller };
+    let written = cached::write(context, &to, bytes.len(), deadline, open).await?;
+    Ok(answer(&written.request, version, written.result))
 }
 
 /// The answer to a request of which nothing was written.
 pub(crate) fn refused(headers: &HeaderMap, refusal: &HttpRefusal) -> HttpAnswer {
     let version = message_version(headers).unwrap_or(RemoteWriteVersion::V1);
     with_count_headers(answer::refused(refusal, InfluxDialect::V1), version, 0)
-}
-
-/// Writes a request with the cache of series from earlier requests. Returns `None` if the request
-/// must be written without the cache, because the cache is busy for too long or some rows have
-/// failed.
-async fn write_known(
-    context: pipeline::WriteContext<'_>,
-    to: &WriteDestination,
-    version: RemoteWriteVersion,
-    bytes: &[u8],
-    deadline: Instant,
-    attempt: &mut WriteAttemptState,
-) -> Result<Option<HttpAnswer>, HttpRefusal> {
-    let pipeline::WriteContext { shared, memory_budget, .. } = context;
-    let wait = Duration::from_millis(shared.config.known_series_wait_ms);
-    let wait = wait.min(deadline.saturating_duration_since(Instant::now()) / 2);
-    let known = &shared.known_series;
-    let Some(permit) = known.permit(bytes.len(), wait).await else { return Ok(None) };
-
-    let mut limits = BatchLimits::within(memory_budget);
-    // Estimate the memory for the batch. In 1.0, new series and encoded rows take about as much as
-    // their text. In 2.0, a reference to a symbol may stand for any amount, so the cost limit of
-    // the batch is lowered and reserved instead.
-    let work = match version {
-        RemoteWriteVersion::V1 => limits.cost.min(bytes.len()),
-        RemoteWriteVersion::V2 => {
-            limits.cost = limits.cost.min(bytes.len().saturating_mul(COST_PER_BYTE));
-            limits.cost
-        }
-    };
-    let Ok(share) = memory_budget.take_for_work(work) else { return Ok(None) };
-
-    let mut mapping =
-        RemoteWriteMapping::new(RemoteWriteMessage::read(version, bytes), known.take());
-    mapping.intake.limits = limits;
-    let sent = pipeline::send(shared, to, &mut mapping, deadline).await;
-    if !sent.is_cut_short {
-        known.keep(mapping.take_cached());
-    }
-    drop((permit, share));
-
-    if !sent.await_outcomes(&mut mapping.intake, deadline, attempt).await? {
-        return Ok(None);
-    }
-
-    // Only a very long request has anything left.
-    let deadline = Instant::now() + shared.config.timeout();
-    let written = pipeline::write(context, to, &mut mapping, deadline).await;
-    mapping.lookups.report();
-    Ok(Some(answer(&mapping, version, written)))
 }
 
 /// The protocol version that the headers announce. After a 415, some senders try another version.

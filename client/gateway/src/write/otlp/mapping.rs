@@ -11,7 +11,7 @@
 use quorate_client::{Batch, read::FieldType, write::Value};
 use quorate_protocol::map::Schema;
 use quorate_protocol::{
-    batch::{MeasurementBuilder, RowRef},
+    batch::{MeasurementBuilder, RowRef, SeriesRef},
     point::{MAX_KEY_LEN, PointError, check_key_len},
 };
 
@@ -19,6 +19,7 @@ use super::{
     annotations::{Annotation, BITS_SUFFIX, DELTA, SAMPLE_BITS, STALE, START},
     attributes::{self, AttributeTag},
     collisions::{CollisionVerdict, CollisionVerdicts},
+    identity::SeriesIdentity,
     number::{InexactNumber, fit},
     point::{DataPoint, MAX_BUCKETS},
     walk::{OtlpWalk, OtlpWalkStep},
@@ -26,8 +27,11 @@ use super::{
 use crate::{
     encoding::{escape, protobuf::MalformedBody},
     http::causes::RefusalCause,
-    store::quoted,
-    write::batching::{self, BatchIntake, BatchSource},
+    store::{known_series::CachedBatch, quoted, series_index::SeriesSlot},
+    write::{
+        batching::{self, BatchIntake, BatchSource},
+        cached::CachingSource,
+    },
 };
 
 /// The field names for `DataPoint::totals`, in the same order.
@@ -84,6 +88,9 @@ pub(super) struct OtlpRowMapping<'a> {
     /// The attributes of the data point that is being read, and its values.
     point_tags: Vec<AttributeTag<'a>>,
     point: DataPoint,
+    /// The cache's key for the series of that data point, and its place if the cache knows it.
+    identity: SeriesIdentity,
+    slot: Option<SeriesSlot>,
     names: BucketNames,
     collisions: Option<CollisionVerdicts>,
     pub(super) intake: BatchIntake,
@@ -94,15 +101,18 @@ impl<'a> OtlpRowMapping<'a> {
         request: &'a [u8],
         schema: Option<Schema<'a>>,
         collisions: Option<CollisionVerdicts>,
+        cached: CachedBatch,
     ) -> Self {
         Self {
             walk: OtlpWalk::new(request),
             schema,
             point_tags: Vec::new(),
             point: DataPoint::default(),
+            identity: SeriesIdentity::default(),
+            slot: None,
             names: BucketNames::default(),
             collisions,
-            intake: BatchIntake::default(),
+            intake: BatchIntake::with(cached),
         }
     }
 
@@ -120,19 +130,24 @@ impl<'a> OtlpRowMapping<'a> {
 
     /// Whether the filled first batch has the whole request, and no two data points of one series.
     pub(super) fn has_each_series_once(&self) -> bool {
-        let mut measurements = self.intake.batch.measurements().iter();
+        let mut series = Vec::new();
+        let has_distinct_series = |measurement: &MeasurementBuilder| {
+            series.clear();
+            series.extend(measurement.rows().map(|(_, series, _)| series));
+            series.sort_unstable();
+            series.dedup();
+            series.len() == measurement.len()
+        };
         !self.intake.is_full()
             && self.intake.rejected.points == 0
-            && measurements.all(|measurement| measurement.len() == measurement.series_count())
+            && self.intake.batch.measurements().iter().all(has_distinct_series)
     }
 
     /// Parses one data point, and adds its row to the batch or records why it has none.
     fn add(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
         self.intake.count(1);
         let metric = self.walk.metric;
-        self.point_tags.clear();
-        attributes::read(&mut self.point_tags, &mut 0, message, metric.kind.attributes_field())?;
-        attributes::sort_and_dedup(&mut self.point_tags);
+        self.read_series(message)?;
         self.point.read(&metric, message)?;
 
         let added = match self.collisions.as_mut().and_then(CollisionVerdicts::next_point) {
@@ -155,12 +170,30 @@ impl<'a> OtlpRowMapping<'a> {
         Ok(())
     }
 
+    /// Finds the series of a data point in the cache, or else parses its attributes.
+    fn read_series(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
+        self.slot = None;
+        let index = &mut self.intake.series_index;
+        if index.is_on() {
+            self.identity.read(index, &self.walk, message)?;
+            self.slot = index.find(self.identity.key());
+        }
+
+        if self.slot.is_none() {
+            let number = self.walk.metric.kind.attributes_field();
+            self.point_tags.clear();
+            attributes::read(&mut self.point_tags, &mut 0, message, number)?;
+            attributes::sort_and_dedup(&mut self.point_tags);
+        }
+        Ok(())
+    }
+
     /// Adds the row of the data point that has been read. Returns false if the point has no value.
     fn row(&mut self) -> Result<bool, DataPointFault> {
         let metric = self.walk.metric;
         let point = &self.point;
         if point.empty {
-            return self.end_series(metric.name);
+            return self.end_series();
         }
         if !point.has_value() {
             return Ok(false);
@@ -171,12 +204,13 @@ impl<'a> OtlpRowMapping<'a> {
         let field = || Some(self.schema?.field(metric.name, name.as_bytes())?.kind);
         let finite = point.number.as_ref().filter(|number| is_finite(number));
         let number = finite.map(|number| fit(number, field())).transpose()?;
-        let tags = tags(&self.walk.tags, &self.point_tags, &mut self.intake)?;
+        let main_type = number.as_ref().map_or(FieldType::Float, Value::field_type);
         self.intake
             .spend(VALUE_COST * (point.bounds.len() + self.names.build_names(&point.bounds)));
 
-        let measurement = self.intake.batch.measurement(metric.name)?;
-        let row = begin_row(measurement, &tags, point.time, self.names.longest)?;
+        let NewRow { measurement_index, series, row } = self.begin_row(self.names.longest)?;
+        let point = &self.point;
+        let measurement = self.intake.batch.measurement_mut(measurement_index);
         if let (None, Some(Value::Float(value))) = (&number, &point.number) {
             set_bits(measurement, row, SAMPLE_BITS, *value)?;
             return Ok(true);
@@ -190,39 +224,66 @@ impl<'a> OtlpRowMapping<'a> {
 
         // The cost of a series covers the few fields of a point without buckets.
         let new_columns = measurement.columns().len() - known_columns;
-        self.intake.spend(FIELD_COST * new_columns.min(point.bounds.len()));
+        let field_cost = FIELD_COST * new_columns.min(point.bounds.len());
+        if self.slot.is_none() {
+            let field = measurement.column(name.as_bytes(), main_type)?;
+            let slot = SeriesSlot { measurement: measurement_index as u32, series, field };
+            self.intake.learn(self.identity.key(), slot);
+        }
+        self.intake.spend(field_cost);
         Ok(true)
     }
 
     /// Adds the row that ends the series of the data point. Returns false if the point has no time.
-    fn end_series(&mut self, metric: &[u8]) -> Result<bool, DataPointFault> {
+    fn end_series(&mut self) -> Result<bool, DataPointFault> {
         if self.point.time == 0 {
             return Ok(false);
         }
-        let tags = tags(&self.walk.tags, &self.point_tags, &mut self.intake)?;
-        let measurement = self.intake.batch.measurement(metric)?;
-        let row = begin_row(measurement, &tags, self.point.time, 0)?;
-        set_annotation(measurement, row, STALE)?;
+        let NewRow { measurement_index, row, .. } = self.begin_row(0)?;
+        set_annotation(self.intake.batch.measurement_mut(measurement_index), row, STALE)?;
         Ok(true)
+    }
+
+    /// Adds a row without values for the data point. `longest` is the length of the longest name of
+    /// a bucket; no other name is longer than [`START`].
+    fn begin_row(&mut self, longest: usize) -> Result<NewRow, DataPointFault> {
+        let (measurement_index, series) = self.find_series()?;
+        let measurement = self.intake.batch.measurement_mut(measurement_index);
+        check_key_len(
+            measurement.series_key(series).len(),
+            START.len().max(longest + BITS_SUFFIX.len()),
+        )?;
+
+        // A time beyond the range of an `i64` is also beyond the range of points, so it is refused
+        // there.
+        let row = measurement.row(series, i64::try_from(self.point.time).unwrap_or(i64::MAX))?;
+        Ok(NewRow { measurement_index, series, row })
+    }
+
+    /// Finds or creates the series of the data point, and returns it after the index of its
+    /// measurement.
+    fn find_series(&mut self) -> Result<(usize, SeriesRef), DataPointFault> {
+        let intake = &mut self.intake;
+        if let Some(SeriesSlot { measurement, series, .. }) = self.slot {
+            let index = measurement as usize;
+            let key_len = intake.batch.measurements()[index].series_key(series).len();
+            intake.spend(batching::SERIES_COST + key_len);
+            intake.lookups.hits += 1;
+            return Ok((index, series));
+        }
+
+        let tags = tags(&self.walk.tags, &self.point_tags, intake)?;
+        let index = intake.batch.measurement_index(self.walk.metric.name)?;
+        let series = escape::series(intake.batch.measurement_mut(index), &tags)?;
+        Ok((index, series))
     }
 }
 
-/// Adds a row without values. `longest` is the length of the longest name of a bucket; no other
-/// name is longer than [`START`].
-fn begin_row(
-    measurement: &mut MeasurementBuilder,
-    tags: &[(&[u8], &[u8])],
-    time: u64,
-    longest: usize,
-) -> Result<RowRef, PointError> {
-    let series = escape::series(measurement, tags)?;
-    check_key_len(
-        measurement.series_key(series).len(),
-        START.len().max(longest + BITS_SUFFIX.len()),
-    )?;
-    // A time beyond the range of an `i64` is also beyond the range of points, so it is refused
-    // there.
-    measurement.row(series, i64::try_from(time).unwrap_or(i64::MAX))
+/// The place of a row in its batch.
+struct NewRow {
+    measurement_index: usize,
+    series: SeriesRef,
+    row: RowRef,
 }
 
 fn set_annotation(
@@ -247,7 +308,16 @@ impl BatchSource for OtlpRowMapping<'_> {
 
     fn kept_bytes(&self) -> usize {
         let names = self.names.field_names.len() * (FIELD_COST + self.names.longest);
-        self.walk.memory() + attributes::memory(&self.point_tags) + names
+        self.walk.memory() + attributes::memory(&self.point_tags) + self.identity.memory() + names
+    }
+}
+
+impl CachingSource for OtlpRowMapping<'_> {
+    fn bound_memory(&mut self) -> usize {
+        // Only a request that has been read to its end is known to cost less than a full batch.
+        let intake = &self.intake;
+        let is_read = intake.cost() > 0 && !intake.is_full();
+        self.kept_bytes() + if is_read { intake.cost() } else { intake.limits.cost }
     }
 }
 

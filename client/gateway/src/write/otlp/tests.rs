@@ -11,6 +11,7 @@ use crate::{
 };
 
 mod answers;
+mod cached_series;
 mod colliding_streams;
 mod encodings;
 mod exponential_histograms;
@@ -34,21 +35,26 @@ fn line(point: &Point) -> String {
 }
 
 fn map(body: &[u8]) -> Result<Outcome, MalformedBody> {
+    map_into(CachedBatch::default(), body).map(|(outcome, _)| outcome)
+}
+
+fn map_into(cached: CachedBatch, body: &[u8]) -> Result<(Outcome, BatchIntake), MalformedBody> {
     let body = Bytes::copy_from_slice(body);
     let memory_budget = MemoryBudget::new(1 << 30);
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let mut mapping = runtime.block_on(map_rows(&body, None, &memory_budget)).unwrap();
+    let mut mapping = runtime.block_on(map_rows(&body, None, &memory_budget, cached)).unwrap();
     let mut outcome = Outcome::default();
     while let Some(batch) = mapping.next_batch()? {
         outcome.batches.push(batch.rows());
         let points = batch.rows_iter().map(|(at, row, ..)| line(&batch.point(at, row).unwrap()));
         outcome.lines.extend(points);
+        mapping.intake.give_back(batch);
     }
     outcome.lines.sort();
     outcome.left_out = mapping.intake.left_out;
     outcome.refused = mapping.intake.rejected.points;
     outcome.reasons = mapping.intake.rejected.reasons();
-    Ok(outcome)
+    Ok((outcome, mapping.intake))
 }
 
 fn outcome(metrics: Vec<Metric>) -> Outcome {

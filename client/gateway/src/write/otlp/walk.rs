@@ -125,6 +125,8 @@ pub(super) struct OtlpWalk<'a> {
     resource: Vec<AttributeTag<'a>>,
     /// The tags of the scope and the resource, sorted by key and without duplicates.
     pub(super) tags: Vec<AttributeTag<'a>>,
+    /// How many scopes the walk has entered. `tags` changes only together with this.
+    pub(super) scope_number: usize,
     pub(super) metric: OtlpMetric<'a>,
 }
 
@@ -146,6 +148,7 @@ impl<'a> OtlpWalk<'a> {
             points: ProtobufFields::default(),
             resource: Vec::new(),
             tags: Vec::new(),
+            scope_number: 0,
             metric: OtlpMetric::default(),
         }
     }
@@ -187,6 +190,7 @@ impl<'a> OtlpWalk<'a> {
     }
 
     fn enter_scope(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
+        self.scope_number += 1;
         self.tags.clone_from(&self.resource);
         let mut about = ProtobufFields::of(message);
         let mut generated_bytes = 0;

@@ -35,7 +35,7 @@ pub fn remote_write_cached(
         known.take(),
     );
     if drain(&mut mapping, &mut |_| {}) == Some(0) {
-        known.keep(mapping.take_cached());
+        known.keep(mapping.intake.take_cached());
     }
     drain(
         &mut RemoteWriteMapping::new(

@@ -22,11 +22,11 @@ use super::{
 use crate::{
     encoding::{escape, protobuf::MalformedBody},
     http::causes::RefusalCause,
-    store::{
-        known_series::CachedBatch,
-        series_index::{SeriesIndex, SeriesSlot},
+    store::{known_series::CachedBatch, series_index::SeriesSlot},
+    write::{
+        batching::{self, BatchIntake, BatchSource},
+        cached::CachingSource,
     },
-    write::batching::{self, BatchIntake, BatchSource},
 };
 
 /// The field of finite samples.
@@ -34,6 +34,9 @@ pub(crate) const FIELD: &[u8] = quorate_influxql::annotations::SAMPLE.as_bytes()
 /// The field of all other samples.
 pub(crate) const BITS_FIELD: &[u8] = quorate_influxql::annotations::SAMPLE_BITS.as_bytes();
 pub(crate) const NS_PER_MS: i64 = 1_000_000;
+/// The most that a batch of version 2.0 may cost for each byte of its request. A series of 35 bytes
+/// costs about 650.
+const COST_PER_BYTE: usize = 32;
 
 /// Turns a request into batches.
 #[derive(Debug)]
@@ -52,36 +55,11 @@ pub(super) struct RemoteWriteMapping<'a> {
     /// Where the current series is in the batch. It is `None` until the first sample, unless the
     /// series is cached.
     slot: Option<SeriesSlot>,
-    /// The series of the batch that is being filled.
-    series_index: SeriesIndex,
-    /// The series of the batch that is being written.
-    in_flight_index: SeriesIndex,
     /// Native histograms, all of them refused.
     pub(super) histograms: usize,
     /// Exemplars of version 2.0, all of them dropped.
     pub(super) exemplars: usize,
-    pub(super) lookups: CacheLookups,
     pub(super) intake: BatchIntake,
-}
-
-/// How many series of a request the cache knew, and what became of the others.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct CacheLookups {
-    pub(super) hits: u64,
-    pub(super) learned: u64,
-    /// The series that were parsed without being learned, because the cache was full, busy or off.
-    pub(super) bypassed: u64,
-}
-
-impl CacheLookups {
-    /// Adds the counts to the metric.
-    pub(super) fn report(self) {
-        let outcomes = [("hit", self.hits), ("learned", self.learned), ("bypassed", self.bypassed)];
-        for (outcome, series) in outcomes.into_iter().filter(|(_, series)| *series > 0) {
-            metrics::counter!("quorate_gateway_series_cache_total", "outcome" => outcome)
-                .increment(series);
-        }
-    }
 }
 
 impl<'a> RemoteWriteMapping<'a> {
@@ -94,20 +72,9 @@ impl<'a> RemoteWriteMapping<'a> {
             labels: SeriesLabels::default(),
             samples: RemoteWriteSamples::default(),
             slot: None,
-            series_index: cached.series_index,
-            in_flight_index: SeriesIndex::default(),
             histograms: 0,
             exemplars: 0,
-            lookups: CacheLookups::default(),
-            intake: BatchIntake::with(cached.batch),
-        }
-    }
-
-    /// Takes the batch and its index for the cache.
-    pub(super) fn take_cached(&mut self) -> CachedBatch {
-        CachedBatch {
-            batch: self.intake.take(),
-            series_index: std::mem::take(&mut self.series_index),
+            intake: BatchIntake::with(cached),
         }
     }
 
@@ -115,17 +82,18 @@ impl<'a> RemoteWriteMapping<'a> {
     /// has one storable sample. Returns the first other series, or `None` if the batch is full or
     /// the request has ended.
     fn add_usual(&mut self) -> Result<Option<&'a [u8]>, MalformedBody> {
-        let Self { message, resolved_labels, series_index, lookups, intake, .. } = self;
+        let Self { message, resolved_labels, intake, .. } = self;
         while !intake.is_full()
             && let Some(series) = message.next_series()?
         {
-            let length = series_index.expected_length().filter(|_| resolved_labels.is_none());
+            let length =
+                intake.series_index.expected_length().filter(|_| resolved_labels.is_none());
             if let Some((labels, rest)) = length.and_then(|length| series.split_at_checked(length))
                 && let Some(sample) = RemoteWriteSample::lone(rest)
-                && let Some(slot) = series_index.find(labels)
+                && let Some(slot) = intake.series_index.find(labels)
                 && add(&mut intake.batch, slot, sample).is_ok()
             {
-                lookups.hits += 1;
+                intake.lookups.hits += 1;
                 intake.spend(batching::SERIES_COST + labels.len());
                 intake.count(1);
             } else {
@@ -139,7 +107,7 @@ impl<'a> RemoteWriteMapping<'a> {
     fn begin(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
         // Get the cache key of the series without parsing its labels.
         let split = match &mut self.resolved_labels {
-            _ if !self.series_index.is_on() => None,
+            _ if !self.intake.series_index.is_on() => None,
             Some(resolved_labels) => self.message.spell(message, resolved_labels),
             None => RemoteWriteMessage::split(message),
         };
@@ -149,9 +117,9 @@ impl<'a> RemoteWriteMapping<'a> {
         self.slot = None;
         if let Some((labels, samples)) = split {
             let key = self.resolved_labels.as_deref().unwrap_or(labels);
-            self.slot = self.series_index.find(key);
+            self.slot = self.intake.series_index.find(key);
             if self.slot.is_some() {
-                self.lookups.hits += 1;
+                self.intake.lookups.hits += 1;
                 self.intake.spend(batching::SERIES_COST + key.len().max(labels.len()));
                 self.samples = samples;
                 self.unparsed_labels = Some(labels);
@@ -186,17 +154,7 @@ impl<'a> RemoteWriteMapping<'a> {
 
     /// Adds samples of the series until there are no more or the batch is full.
     fn add_samples(&mut self) -> Result<(), MalformedBody> {
-        let Self {
-            raw_labels,
-            resolved_labels,
-            labels,
-            samples,
-            slot,
-            series_index,
-            lookups,
-            intake,
-            ..
-        } = self;
+        let Self { raw_labels, resolved_labels, labels, samples, slot, intake, .. } = self;
         let mut seen = 0;
         let mut refused = 0;
         let mut reason = None;
@@ -207,10 +165,9 @@ impl<'a> RemoteWriteMapping<'a> {
             if let (None, Ok(found)) = (&slot, &found) {
                 let key =
                     raw_labels.map(|raw_labels| resolved_labels.as_deref().unwrap_or(raw_labels));
-                if key.is_some_and(|key| series_index.learn(key, *found)) {
-                    lookups.learned += 1;
-                } else {
-                    lookups.bypassed += 1;
+                match key {
+                    Some(key) => intake.learn(key, *found),
+                    None => intake.lookups.bypassed += 1,
                 }
             }
             *slot = found.as_ref().ok().copied();
@@ -246,7 +203,6 @@ impl<'a> RemoteWriteMapping<'a> {
     fn lend(&mut self) -> Result<Batch, MalformedBody> {
         self.slot = None;
         self.read_labels()?;
-        self.in_flight_index = std::mem::take(&mut self.series_index);
         Ok(self.intake.take())
     }
 }
@@ -270,16 +226,19 @@ impl BatchSource for RemoteWriteMapping<'_> {
     fn kept_bytes(&self) -> usize {
         self.labels.memory() + self.resolved_labels.as_ref().map_or(0, Vec::capacity)
     }
+}
 
-    fn give_back(&mut self, mut batch: Batch) {
-        let mut in_flight_index = std::mem::take(&mut self.in_flight_index);
-        // Otherwise a long request would keep all of its series until its end.
-        if in_flight_index.recycle(&mut batch) {
-            self.intake.batch = batch;
-            self.series_index = in_flight_index;
-        } else {
-            self.series_index = in_flight_index.emptied();
+impl CachingSource for RemoteWriteMapping<'_> {
+    /// In 1.0, new series and encoded rows take about as much as their text. In 2.0, a reference to
+    /// a symbol may stand for any amount, so the cost limit of the batch is lowered instead.
+    fn bound_memory(&mut self) -> usize {
+        let request_bytes = self.message.bytes();
+        let limits = &mut self.intake.limits;
+        if !self.message.has_symbols() {
+            return limits.cost.min(request_bytes);
         }
+        limits.cost = limits.cost.min(request_bytes.saturating_mul(COST_PER_BYTE));
+        limits.cost
     }
 }
 

@@ -76,6 +76,11 @@ impl<'a> RemoteWriteMessage<'a> {
         Self { version, fields: ProtobufFields::of(body), body, symbols: offsets }
     }
 
+    /// The size of the request in bytes.
+    pub(super) const fn bytes(&self) -> usize {
+        self.body.len()
+    }
+
     /// The next series, still in wire format.
     pub(super) fn next_series(&mut self) -> Result<Option<&'a [u8]>, MalformedBody> {
         self.fields.next_bytes(self.version.series())

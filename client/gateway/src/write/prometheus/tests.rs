@@ -1,12 +1,18 @@
 //! Tests that requests of both versions give the expected points. The encoder shares no code with
 //! the parser.
 
+use std::time::Duration;
+
 use proptest::prelude::*;
 use prost::Message as _;
 use quorate_client::Point;
+use tokio::time::Instant;
 
 use super::{mapping::RemoteWriteMapping, message::RemoteWriteMessage, *};
-use crate::store::{known_series::KnownSeries, series_cache_memory::UNUSED_FOR};
+use crate::store::{
+    known_series::{CachedBatch, KnownSeries},
+    series_cache_memory::UNUSED_FOR,
+};
 use crate::{encoding::protobuf::MalformedBody, write::batching::BatchSource};
 
 mod full_cache;
@@ -46,7 +52,7 @@ fn read(mapping: &mut RemoteWriteMapping<'_>) -> Result<Outcome, MalformedBody> 
     while let Some(batch) = mapping.next_batch()? {
         batches.push(batch.rows());
         lines.extend(batch.rows_iter().map(|(at, row, ..)| line(&batch.point(at, row).unwrap())));
-        mapping.give_back(batch);
+        mapping.intake.give_back(batch);
     }
     lines.sort();
     let RemoteWriteMapping { histograms, intake, .. } = mapping;
@@ -243,7 +249,7 @@ fn a_label_that_is_repeated_takes_no_more_memory_than_a_batch_may() {
     while let Some(batch) = mapping.next_batch().unwrap() {
         rows += batch.rows();
         assert!(batch.approximate_bytes() < 10 << 20, "{}", batch.approximate_bytes());
-        mapping.give_back(batch);
+        mapping.intake.give_back(batch);
     }
     assert_eq!(rows, 300);
 }
@@ -276,7 +282,7 @@ fn series_that_were_learnt_become_the_same_points() {
             cached,
         );
         assert_eq!(read(&mut mapping).unwrap(), map(RemoteWriteVersion::V1, &body).unwrap());
-        kept.keep(mapping.take_cached());
+        kept.keep(mapping.intake.take_cached());
     }
 }
 
@@ -299,7 +305,7 @@ fn what_is_learnt_is_bounded() {
             cached,
         );
         assert_eq!(read(&mut mapping).unwrap().lines.len(), 2_000);
-        kept.keep(mapping.take_cached());
+        kept.keep(mapping.intake.take_cached());
     }
     assert_eq!(forgotten, 1, "a full cache is kept");
     // A long request does not keep all of its series either.
@@ -310,7 +316,7 @@ fn what_is_learnt_is_bounded() {
     );
     while let Some(batch) = mapping.next_batch().unwrap() {
         assert!(batch.approximate_bytes() < 3 << 20, "{}", batch.approximate_bytes());
-        mapping.give_back(batch);
+        mapping.intake.give_back(batch);
     }
 }
 
@@ -325,7 +331,7 @@ async fn what_is_learnt_is_freed_when_nobody_uses_it() {
             kept.take(),
         );
         read(&mut mapping).unwrap();
-        kept.keep(mapping.take_cached());
+        kept.keep(mapping.intake.take_cached());
         tokio::time::sleep(pause).await;
         kept.free_unused();
         assert_eq!(kept.take().series_index.is_empty(), is_freed);
@@ -360,7 +366,8 @@ async fn a_small_request_does_not_pay_for_thousands_of_other_measurements() {
     let kept = KnownSeries::new(64 << 20, 1);
     let mut cached = kept.take();
     for at in 0..3_000 {
-        cached.batch.measurement_index(format!("m{at}").as_bytes()).unwrap();
+        let measurement = cached.batch.measurement(format!("m{at}")).unwrap();
+        measurement.column(FIELD, quorate_client::read::FieldType::Float).unwrap();
     }
     kept.keep(cached);
     assert!(kept.permit(2_000, Duration::ZERO).await.is_none());
@@ -515,7 +522,7 @@ proptest! {
             let body = Request1 { timeseries, metadata: Vec::new() }.encode_to_vec();
             let mut mapping = RemoteWriteMapping::new(RemoteWriteMessage::read(RemoteWriteVersion::V1, &body), cached);
             prop_assert_eq!(read(&mut mapping), map(RemoteWriteVersion::V1, &body));
-            cached = mapping.take_cached();
+            cached = mapping.intake.take_cached();
         }
     }
 
@@ -539,7 +546,7 @@ proptest! {
             let at = second.len() - back;
             second[at] = byte;
         }
-        let mut mapping = RemoteWriteMapping::new(RemoteWriteMessage::read(RemoteWriteVersion::V1, &second), mapping.take_cached());
+        let mut mapping = RemoteWriteMapping::new(RemoteWriteMessage::read(RemoteWriteVersion::V1, &second), mapping.intake.take_cached());
         prop_assert_eq!(read(&mut mapping), map(RemoteWriteVersion::V1, &second));
     }
 

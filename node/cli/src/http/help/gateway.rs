@@ -105,7 +105,7 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_gateway_series_cache_total",
         Counter,
-        "Series in remote write, by outcome: a cache hit, learned, or bypassed because the cache was full, busy or off.",
+        "Series in remote write and OTLP, by outcome: a cache hit, learned, or bypassed because the cache was full, busy or off.",
     ),
     (
         "quorate_gateway_subscription_dropped_total",

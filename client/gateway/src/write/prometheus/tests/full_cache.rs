@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::*;
-use crate::write::prometheus::mapping::CacheLookups;
+use crate::store::series_index::CacheLookups;
 
 const CACHE_BYTES: usize = 1 << 20;
 /// The number of series in a request.
@@ -25,10 +25,10 @@ fn write_hosts(cache: &KnownSeries, hosts: &[usize]) -> CacheLookups {
     );
     assert_eq!(read(&mut mapping), map(RemoteWriteVersion::V1, &body));
 
-    let cached = mapping.take_cached();
+    let cached = mapping.intake.take_cached();
     assert!(cached.series_index.bytes() <= CACHE_BYTES);
     cache.keep(cached);
-    mapping.lookups
+    mapping.intake.lookups
 }
 
 /// Writes every host once, and returns the number of hits. With a `stride` of 1 they come in order.

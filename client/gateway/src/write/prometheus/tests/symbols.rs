@@ -22,7 +22,7 @@ fn both_versions_find_the_series_that_either_has_left() {
     let series =
         RemoteWriteMessage::read(RemoteWriteVersion::V1, &plain).next_series().unwrap().unwrap();
     let (labels, _) = RemoteWriteMessage::split(series).unwrap();
-    assert!(mapping.take_cached().series_index.find(labels).is_some());
+    assert!(mapping.intake.take_cached().series_index.find(labels).is_some());
 }
 
 proptest! {
@@ -55,7 +55,7 @@ proptest! {
             }
             let mut mapping = RemoteWriteMapping::new(RemoteWriteMessage::read(version, &body), cached);
             prop_assert_eq!(read(&mut mapping), map(version, &body));
-            cached = mapping.take_cached();
+            cached = mapping.intake.take_cached();
         }
     }
 }
