@@ -6,7 +6,7 @@
 //!
 //! Invariant: a request succeeds only when its stored points have reached the consistency level.
 
-mod batching;
+pub(crate) mod batching;
 mod cached;
 mod fuzzing;
 pub(crate) mod lines;

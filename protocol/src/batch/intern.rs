@@ -4,20 +4,26 @@
 //! gives equal batches on every machine. The hash is fixed and only selects the slot in the table.
 //! Used by the batch builder for series keys, tag values, field names and measurements.
 
-/// A set of byte strings with dense ids from 0.
+/// Up to this many strings are searched one by one, without a table.
+const FEW_STRINGS: usize = 4;
+
+/// A set of byte strings with dense ids from 0. A small batch has many sets with one string, such
+/// as the host of each measurement, so such a set takes a single allocation.
 #[derive(Clone, Debug, Default)]
 pub struct Interner {
     bytes: Vec<u8>,
-    /// Where each string ends in `bytes`.
+    len: usize,
+    /// Where each string but the last ends in `bytes`.
     ends: Vec<usize>,
     /// An open-addressing hash table whose size is a power of two. Each slot holds `(hash, id + 1)`
-    /// for one string. The second number is 0 in a free slot.
+    /// for one string. The second number is 0 in a free slot. The table is empty until there are
+    /// more than [`FEW_STRINGS`].
     table: Vec<(u32, u32)>,
 }
 
 impl Interner {
-    pub(crate) fn len(&self) -> usize {
-        self.ends.len()
+    pub(crate) const fn len(&self) -> usize {
+        self.len
     }
 
     /// The string with this id, which came from this interner.
@@ -25,7 +31,8 @@ impl Interner {
     pub(crate) fn get(&self, id: u32) -> &[u8] {
         let id = id as usize;
         let start = if id == 0 { 0 } else { self.ends[id - 1] };
-        &self.bytes[start..self.ends[id]]
+        let end = self.ends.get(id).copied().unwrap_or(self.bytes.len());
+        &self.bytes[start..end]
     }
 
     /// The string with this id, if the id exists.
@@ -39,29 +46,46 @@ impl Interner {
     #[must_use]
     pub fn find(&self, string: &[u8]) -> Option<u32> {
         if self.table.is_empty() {
-            return None;
+            return (0..self.len as u32).find(|id| same(self.get(*id), string));
         }
         self.probe(string, hash(string)).ok()
     }
 
     /// The id of a string, and whether it is new.
     pub fn intern(&mut self, string: &[u8]) -> (u32, bool) {
-        if (self.len() + 1) * 2 > self.table.len() {
+        if self.table.is_empty() {
+            if let Some(id) = self.find(string) {
+                return (id, false);
+            }
+            if self.len < FEW_STRINGS {
+                return (self.push(string), true);
+            }
+        }
+
+        if (self.len + 1) * 2 > self.table.len() {
             self.grow();
         }
         let hash = hash(string);
         match self.probe(string, hash) {
             Ok(id) => (id, false),
             Err(place) => {
-                self.bytes.extend_from_slice(string);
-                self.ends.push(self.bytes.len());
-                // This never saturates, because a batch reaches its limits long before 2^32
-                // entries.
-                let count = u32::try_from(self.ends.len()).unwrap_or(u32::MAX);
-                self.table[place] = (hash, count);
-                (count - 1, true)
+                let id = self.push(string);
+                self.table[place] = (hash, id + 1);
+                (id, true)
             }
         }
+    }
+
+    /// Appends a string, and returns its id.
+    fn push(&mut self, string: &[u8]) -> u32 {
+        if self.len > 0 {
+            self.ends.push(self.bytes.len());
+        }
+        self.bytes.extend_from_slice(string);
+        self.len += 1;
+
+        // This never saturates, because a batch reaches its limits long before 2^32 entries.
+        u32::try_from(self.len).unwrap_or(u32::MAX) - 1
     }
 
     /// The memory the strings take, in bytes.
@@ -74,9 +98,11 @@ impl Interner {
     pub(super) fn truncate(&mut self, count: usize) {
         while self.len() > count {
             let id = self.len() as u32 - 1;
-            self.free_slot(id);
-            self.bytes.truncate(self.bytes.len() - self.get(id).len());
-            self.ends.pop();
+            if !self.table.is_empty() {
+                self.free_slot(id);
+            }
+            self.bytes.truncate(self.ends.pop().unwrap_or(0));
+            self.len -= 1;
         }
     }
 
@@ -117,6 +143,11 @@ impl Interner {
     }
 
     fn grow(&mut self) {
+        if self.table.is_empty() {
+            // The loop below moves these entries to their slots.
+            self.table = (0..self.len as u32).map(|id| (hash(self.get(id)), id + 1)).collect();
+        }
+
         let places = (self.table.len() * 2).max(16);
         let mask = places - 1;
         let mut table = vec![(0, 0); places];
@@ -218,10 +249,15 @@ mod tests {
         assert_eq!(interner.find(b"absent"), None);
     }
 
+    /// A number of strings, which is often near the one from which a set has a table.
+    fn count() -> impl Strategy<Value = usize> {
+        prop_oneof![0..2 * FEW_STRINGS, 0..200_usize]
+    }
+
     proptest! {
         #[test]
         fn truncating_keeps_exactly_the_first_strings(
-            steps in prop::collection::vec((0..200_usize, 0..200_usize), 1..6)
+            steps in prop::collection::vec((count(), count()), 1..6)
         ) {
             let mut interner = Interner::default();
             let mut model: Vec<String> = Vec::new();

@@ -13,7 +13,7 @@ use std::{
 };
 
 use hyper::StatusCode;
-use quorate_client::{Batch, Point};
+use quorate_client::{Batch, Point, error::RowId};
 use quorate_protocol::{point::Value, shell};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -28,15 +28,14 @@ use crate::{
     http::refusal::HttpRefusal,
     shared::SharedGatewayState,
     store::{self, BatchWriteOutcome, RejectedPoints, UnsharedReason, WriteDestination},
-    write::lines::point_without_time,
+    write::{batching::BatchLimits, lines::point_without_time},
 };
 
 /// How long a batch waits for more points. No sender waits for it, and each batch costs the nodes a
 /// sync.
 const BATCHING_DELAY: Duration = Duration::from_secs(1);
-/// A batch ends at any of these sizes. Each of Graphite's names may be a column of its own.
+/// A batch ends at either of these sizes, or when it has too many columns.
 const BATCH_POINTS: usize = 5_000;
-const BATCH_COLUMNS: usize = 500;
 const BATCH_BYTES: usize = 1 << 20;
 /// How long a batch is retried, which outlasts an election or the restart of a node, and the pause
 /// between attempts.
@@ -87,6 +86,9 @@ impl ListenerDelivery {
         chunks: &mut InputQueueReceiver,
         unwritten: &mut Option<(IpAddr, usize)>,
     ) {
+        // Each of Graphite's names may be a column in a measurement of its own.
+        let max_columns = BatchLimits::within(&self.shared.memory_budget).points;
+
         while let Some(first) = chunks.receiver.recv().await {
             let mut pending = PendingBatch::default();
             let mut next = Some(first);
@@ -97,7 +99,7 @@ impl ListenerDelivery {
                 let (_, count) = unwritten.insert((chunk.sender, count));
                 for point in points {
                     pending.push(&point, chunk.sender);
-                    if pending.is_full() {
+                    if pending.is_full(max_columns) {
                         self.write(&pending, chunks).await;
                         *count -= take(&mut pending).points;
                     }
@@ -144,10 +146,8 @@ impl ListenerDelivery {
             self.shared.senders.count(None, written.stored);
             // Find a sender to name in the report. If no single row has failed, then points have
             // expired or the whole batch has failed, and the oldest point is affected either way.
-            let row = written.failed_row.and_then(|row| {
-                pending.senders.get(row.measurement as usize)?.get(row.row as usize)
-            });
-            let sender = row.copied().unwrap_or(of_oldest);
+            let sender =
+                written.failed_row.and_then(|row| pending.sender_of(row)).unwrap_or(of_oldest);
             self.count_rejected(&written.rejected, sender);
 
             if let Some(failure) = failure {
@@ -206,8 +206,8 @@ impl ListenerDelivery {
 #[derive(Default)]
 struct PendingBatch {
     batch: Batch,
-    /// The sender of each row of each measurement.
-    senders: Vec<Vec<IpAddr>>,
+    /// For each point, the index of its measurement and its sender.
+    senders: Vec<(usize, IpAddr)>,
     /// The time and the sender of the oldest point.
     oldest: Option<(i64, IpAddr)>,
     points: usize,
@@ -220,8 +220,7 @@ impl PendingBatch {
     fn push(&mut self, point: &Point, sender: IpAddr) {
         let (at, _) = self.batch.push_row(point);
         let measurements = self.batch.measurements();
-        self.senders.resize_with(measurements.len(), Vec::new);
-        self.senders[at].push(sender);
+        self.senders.push((at, sender));
         self.oldest = self.oldest.into_iter().chain([(point.time(), sender)]).min();
         let (each, sum) = &mut self.columns;
         each.resize(measurements.len(), 0);
@@ -233,7 +232,12 @@ impl PendingBatch {
         self.points += 1;
     }
 
-    const fn is_full(&self) -> bool {
-        self.points >= BATCH_POINTS || self.columns.1 >= BATCH_COLUMNS || self.bytes >= BATCH_BYTES
+    fn sender_of(&self, row: RowId) -> Option<IpAddr> {
+        let mut own = self.senders.iter().filter(|(at, _)| *at == row.measurement as usize);
+        own.nth(row.row as usize).map(|(_, sender)| *sender)
+    }
+
+    const fn is_full(&self, max_columns: usize) -> bool {
+        self.points >= BATCH_POINTS || self.columns.1 >= max_columns || self.bytes >= BATCH_BYTES
     }
 }

@@ -63,15 +63,15 @@ impl GraphiteParser {
 
         let named = self.templates.apply(name);
         let common = self.tags.iter().filter(|(key, _)| !named.tags.contains_key(key.as_str()));
-        let common = common.map(|(key, value)| (key.as_str(), value));
-        let tags = named.tags.iter().map(|(key, value)| (*key, value)).chain(common);
+        let common = common.map(|(key, value)| (key.as_str(), value.as_str()));
+        let tags = named.tags.iter().map(|(key, value)| (*key, &**value)).chain(common);
 
-        let mut point = Point::builder(&named.measurement);
+        let mut point = Point::builder(&*named.measurement);
         for (key, value) in tags.filter(|(_, value)| !value.is_empty()) {
             point = point.tag(key, value);
         }
         point
-            .field(&named.field, value)
+            .field(&*named.field, value)
             .at(time)
             .map_err(|error| DroppedInput::invalid(name, &[value], &error))
     }

@@ -5,7 +5,10 @@
 //! surprising, because existing series depend on it. The filters form a trie that is walked part by
 //! part without backtracking, and an exact word wins over `*`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use quorate_client::Point;
 
@@ -47,9 +50,9 @@ pub(super) struct GraphiteTemplates {
 
 /// The result of applying a template to a name. A tag may have an empty value.
 pub(super) struct AppliedTemplate<'t> {
-    pub(super) measurement: String,
-    pub(super) tags: BTreeMap<&'t str, String>,
-    pub(super) field: String,
+    pub(super) measurement: Cow<'t, str>,
+    pub(super) tags: BTreeMap<&'t str, Cow<'t, str>>,
+    pub(super) field: Cow<'t, str>,
 }
 
 /// Reads tags of the form `key=value`.
@@ -144,41 +147,47 @@ impl GraphiteTemplates {
         Ok(Self { templates, filters, default, separator: separator.to_owned() })
     }
 
-    pub(super) fn apply(&self, name: &str) -> AppliedTemplate<'_> {
+    pub(super) fn apply<'t>(&'t self, name: &'t str) -> AppliedTemplate<'t> {
+        let mut applied = AppliedTemplate {
+            measurement: name.into(),
+            tags: BTreeMap::new(),
+            field: "value".into(),
+        };
+        let Some(index) = self.filters.find(name).or(self.default) else { return applied };
+
+        let template = &self.templates[index];
+        applied.tags.extend(template.tags.iter().map(|(key, value)| (&key[..], value.into())));
+
         let parts: Vec<_> = name.split('.').collect();
         let mut measurement = Vec::new();
         let mut field = &parts[..0];
-        let mut tags = BTreeMap::new();
-
-        if let Some(index) = self.filters.find(&parts).or(self.default) {
-            let template = &self.templates[index];
-            tags.extend(template.tags.iter().map(|(key, value)| (&key[..], value.clone())));
-            for (at, (role, part)) in template.roles.iter().zip(&parts).enumerate() {
-                match role {
-                    NamePartRole::Skipped => {}
-                    NamePartRole::Measurement => measurement.push(*part),
-                    NamePartRole::RestAsMeasurement => measurement.extend(&parts[at..]),
-                    NamePartRole::Field => field = &parts[at..=at],
-                    NamePartRole::RestAsField => field = &parts[at..],
-                    NamePartRole::Tag(key) => {
-                        let join = |value: &mut String| value.extend([&self.separator[..], part]);
-                        tags.entry(&key[..]).and_modify(join).or_insert_with(|| (*part).to_owned());
-                    }
+        for (at, (role, part)) in template.roles.iter().zip(&parts).enumerate() {
+            match role {
+                NamePartRole::Skipped => {}
+                NamePartRole::Measurement => measurement.push(*part),
+                NamePartRole::RestAsMeasurement => measurement.extend(&parts[at..]),
+                NamePartRole::Field => field = &parts[at..=at],
+                NamePartRole::RestAsField => field = &parts[at..],
+                NamePartRole::Tag(key) => {
+                    let join = |value: &mut Cow<'_, str>| {
+                        value.to_mut().extend([&self.separator[..], part]);
+                    };
+                    applied.tags.entry(key).and_modify(join).or_insert(Cow::Borrowed(part));
                 }
-                if matches!(role, NamePartRole::RestAsMeasurement | NamePartRole::RestAsField) {
-                    break;
-                }
+            }
+            if matches!(role, NamePartRole::RestAsMeasurement | NamePartRole::RestAsField) {
+                break;
             }
         }
 
-        let joined = |parts: &[&str], otherwise: &str| {
+        let joined = |parts: &[&str]| {
             let text = parts.join(&self.separator);
-            if text.is_empty() { otherwise.to_owned() } else { text }
+            (!text.is_empty()).then_some(Cow::Owned(text))
         };
         AppliedTemplate {
-            measurement: joined(&measurement, name),
-            tags,
-            field: joined(field, "value"),
+            measurement: joined(&measurement).unwrap_or(applied.measurement),
+            tags: applied.tags,
+            field: joined(field).unwrap_or(applied.field),
         }
     }
 }
@@ -196,10 +205,10 @@ impl TemplateFilterNode {
         node.template = Some(template);
     }
 
-    fn find(&self, parts: &[&str]) -> Option<usize> {
+    fn find(&self, name: &str) -> Option<usize> {
         let mut node = self;
-        for part in parts {
-            let Some(next) = node.next.get(*part).or_else(|| node.next.get("*")) else { break };
+        for part in name.split('.') {
+            let Some(next) = node.next.get(part).or_else(|| node.next.get("*")) else { break };
             node = next;
         }
         node.template
