@@ -2,7 +2,8 @@
 //!
 //! Invariant: ids are given in order of first appearance, whatever the hash, so that equal input
 //! gives equal batches on every machine. The hash is fixed and only selects the slot in the table.
-//! Used by the batch builder for series keys, tag values, field names and measurements.
+//! Used by the batch builder for series keys, tag values, field names and measurements, and by
+//! aggregates for their groups.
 
 /// Up to this many strings are searched one by one, without a table.
 const FEW_STRINGS: usize = 4;

@@ -5,12 +5,10 @@
 //! Invariant: a group has at most one cell for each window, and only for windows in which it has
 //! rows.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    ops::Range,
-};
+use std::{collections::BTreeMap, ops::Range};
 
 use super::Grid;
+use crate::batch::Interner;
 
 /// The memory of a group, apart from its key and its cells.
 const GROUP_BYTES: usize = 96;
@@ -39,7 +37,8 @@ pub(super) struct WindowCell {
 
 #[derive(Debug, Default)]
 pub(super) struct CellIndex {
-    numbers: HashMap<Box<[u8]>, usize>,
+    /// The keys of the groups, whose ids are the groups' numbers.
+    keys: Interner,
     /// For each group, the cells that were created in ascending order of time, as nearly all are.
     ascending: Vec<Vec<WindowCell>>,
     /// The cells that were created out of order, by group and start. Inserting them into
@@ -60,18 +59,17 @@ impl CellIndex {
     }
 
     pub(super) fn has(&self, group: &[u8]) -> bool {
-        self.numbers.contains_key(group)
+        self.keys.find(group).is_some()
     }
 
     /// The number of the group with this key, which is added if it is new.
     pub(super) fn group(&mut self, key: &[u8]) -> usize {
-        if let Some(number) = self.numbers.get(key) {
-            return *number;
+        let (number, is_new) = self.keys.intern(key);
+        if is_new {
+            self.bytes += GROUP_BYTES + key.len();
+            self.ascending.push(Vec::new());
         }
-        self.bytes += GROUP_BYTES + key.len();
-        self.numbers.insert(key.into(), self.ascending.len());
-        self.ascending.push(Vec::new());
-        self.ascending.len() - 1
+        number as usize
     }
 
     /// Splits the `rows` of a group into one run per window, and creates the missing cells. `times`
@@ -146,18 +144,21 @@ impl CellIndex {
         })
     }
 
-    /// The groups in ascending order, each with its cells in order of time.
-    pub(super) fn into_sorted(mut self) -> Vec<(Box<[u8]>, Vec<WindowCell>)> {
-        for ((group, _), cell) in self.out_of_order {
+    /// The groups in ascending order, each with its cells in order of time. No cell may be located
+    /// afterwards.
+    pub(super) fn sorted(&mut self) -> Vec<(&[u8], &[WindowCell])> {
+        for ((group, _), cell) in std::mem::take(&mut self.out_of_order) {
             self.ascending[group].push(cell);
         }
-        let groups = self.numbers.into_iter().map(|(key, number)| {
-            let mut cells = std::mem::take(&mut self.ascending[number]);
+        for cells in &mut self.ascending {
             cells.sort_unstable_by_key(|cell| cell.start);
-            (key, cells)
-        });
-        let mut groups: Vec<_> = groups.collect();
-        groups.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        }
+
+        // Series arrive in the order of their keys, so the groups are often sorted already.
+        let groups = (0..).zip(&self.ascending);
+        let mut groups: Vec<_> =
+            groups.map(|(number, cells)| (self.keys.get(number), &cells[..])).collect();
+        groups.sort_unstable_by_key(|(key, _)| *key);
         groups
     }
 }

@@ -316,7 +316,7 @@ impl Reducer {
     /// Appends the open table as an entry of the answer, unless it is empty. This must follow the
     /// last series.
     pub fn finish(&mut self, out: &mut Vec<u8>) {
-        let OpenTable { cells, digests, mut fields, series, last, .. } = take(&mut self.table);
+        let OpenTable { mut cells, digests, mut fields, series, last, .. } = take(&mut self.table);
         let len = cells.len();
         if len == 0 {
             return;
@@ -327,14 +327,14 @@ impl Reducer {
         out.extend([0, has_digests + u8::from(self.grouping.only_digests)]);
         put_varint(out, series);
 
-        let groups = cells.into_sorted();
+        let groups = cells.sorted();
         put_varint(out, groups.len() as u64);
         for (key, cells) in &groups {
             put_bytes(out, key);
             put_varint(out, cells.len() as u64);
         }
 
-        let cells = groups.iter().flat_map(|(_, cells)| cells);
+        let cells = groups.iter().flat_map(|(_, cells)| *cells);
         let mut before = 0_i64;
         let mut step = 0_i64;
         for cell in cells.clone() {
