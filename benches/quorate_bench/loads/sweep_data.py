@@ -161,8 +161,8 @@ def devices(data: Dataset) -> list[bytes]:
 
 def spread_times(random: Random, data: Dataset, count: int) -> Iterator[int]:
     """Distinct and irregular milliseconds in ascending order."""
-    gap = 1_000 * (data.end - data.start) // count
-    return (1_000 * data.start + number * gap + random.randrange(gap) for number in range(count))
+    span = 1_000 * (data.end - data.start)
+    return (1_000 * data.start + number * span // count + random.randrange(span // count) for number in range(count))
 
 
 def logs(data: Dataset) -> list[bytes]:
