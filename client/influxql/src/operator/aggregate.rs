@@ -548,7 +548,7 @@ const fn table_bytes<T>(capacity: usize) -> usize {
 
 /// Returns the size of the table that a hash map allocates for `more` further entries, or 0 if they
 /// fit.
-fn table_growth<K, V>(map: &HashMap<K, V>, more: usize) -> usize {
+fn table_growth<K, V, S>(map: &HashMap<K, V, S>, more: usize) -> usize {
     let needed = map.len() + more;
     if needed <= map.capacity() { 0 } else { table_bytes::<(K, V)>(needed) }
 }

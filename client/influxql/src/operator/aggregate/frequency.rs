@@ -5,6 +5,7 @@
 use std::{cmp::Reverse, collections::HashMap};
 
 use bytes::Bytes;
+use foldhash::fast::RandomState;
 use quorate_protocol::{batch::Values, point::Value};
 
 use super::{
@@ -14,6 +15,10 @@ use crate::{
     column::BUFFER_BYTES,
     operator::key::{ValueSortKey, each_rank},
 };
+
+/// A new map of ranks has capacity for up to this many of its first rows. Most windows are short,
+/// and growing their maps step by step would cost more than counting.
+const FIRST_CAPACITY: usize = 28;
 
 /// How often a value has appeared, and its earliest time.
 #[derive(Clone, Copy, Debug)]
@@ -35,14 +40,14 @@ impl ValueOccurrences {
 #[derive(Clone, Debug)]
 pub(super) struct FrequencyAccumulator {
     function: AggregateFunction,
-    ranks: HashMap<u64, ValueOccurrences>,
-    texts: HashMap<Bytes, ValueOccurrences>,
+    ranks: HashMap<u64, ValueOccurrences, RandomState>,
+    texts: HashMap<Bytes, ValueOccurrences, RandomState>,
     text_bytes: usize,
 }
 
 impl FrequencyAccumulator {
     pub(super) fn new(function: AggregateFunction) -> Self {
-        Self { function, ranks: HashMap::new(), texts: HashMap::new(), text_bytes: 0 }
+        Self { function, ranks: HashMap::default(), texts: HashMap::default(), text_bytes: 0 }
     }
 
     fn len(&self) -> usize {
@@ -65,6 +70,8 @@ impl WindowAccumulator for FrequencyAccumulator {
     fn add(&mut self, run: &WindowRowRun<'_>) {
         if let Values::String(texts) = &run.column.values {
             run.rows.clone().for_each(|row| self.count_text(&texts[row], run.times[row]));
+        } else if self.ranks.is_empty() {
+            self.ranks.reserve(run.rows.len().min(FIRST_CAPACITY));
         }
         each_rank(&run.column.values, run.rows.clone(), |row, rank| {
             self.ranks
