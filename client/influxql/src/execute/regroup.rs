@@ -19,7 +19,8 @@ use super::{
 };
 use crate::{
     error::Error,
-    plan::tree::{PerGroupWork, RegroupFeed, RegroupNode, RowShape},
+    operator::AggregateFunction,
+    plan::tree::{ColumnSlot, PerGroupWork, RegroupFeed, RegroupNode, RowShape},
 };
 
 /// A running `RegroupNode` node of the plan.
@@ -74,15 +75,23 @@ impl RegroupOperator {
         RegroupNode { feeds, dimensions, keeps_groups, work }: RegroupNode,
         execution: &Arc<QueryExecution>,
     ) -> Self {
+        // If the rows of all groups are aggregated together, a piece may have many groups.
+        let mixes_groups = dimensions == 0 && takes_any_order(&work);
+
         let feeds = feeds.into_iter().map(|feed| match feed {
             RegroupFeed::Scan(scan) => {
                 PeekablePieces::new(ScanOperator::new(scan, None, execution))
             }
-            RegroupFeed::Subquery(stage, shape) => PeekablePieces::new(SubqueryOperator {
-                execution: Arc::clone(execution),
-                stage: StageOperator::new(*stage, shape.slots.len(), false, execution),
-                shape,
-            }),
+            RegroupFeed::Subquery(stage, shape) => {
+                let reads_group =
+                    shape.slots.iter().any(|slot| matches!(slot, ColumnSlot::Dimension(_)));
+                let may_share = mixes_groups && !reads_group;
+                PeekablePieces::new(SubqueryOperator {
+                    execution: Arc::clone(execution),
+                    stage: StageOperator::new(*stage, shape.slots.len(), may_share, execution),
+                    shape,
+                })
+            }
         });
         let feeds = feeds.map(|feed| (feed, 0)).collect();
         let can_merge_inputs = keeps_groups && matches!(work, PerGroupWork::Sort { .. });
@@ -133,7 +142,15 @@ impl RegroupOperator {
     }
 }
 
-/// The rows of a subquery, in the shape that the statement around it needs.
+/// Whether the work accepts a frame whose times are in no order.
+fn takes_any_order(work: &PerGroupWork) -> bool {
+    let PerGroupWork::Reduce { reductions, .. } = work else { return false };
+    let mut functions = reductions.iter().map(|reduction| reduction.aggregate);
+    !functions.any(|function| matches!(function, AggregateFunction::Integral { .. }))
+}
+
+/// The rows of a subquery, in the shape that the statement around it needs. A piece of many groups
+/// is passed on as rows of the first of them.
 struct SubqueryOperator {
     execution: Arc<QueryExecution>,
     stage: StageOperator,

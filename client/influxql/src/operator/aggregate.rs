@@ -323,9 +323,9 @@ impl GroupAggregator {
     /// Returns the memory that buffers may newly allocate if rows with these times are pushed.
     /// Copies of strings, and of the columns beside a selector, are not included.
     pub(crate) fn growth(&self, times: &[i64]) -> usize {
-        let spanned = self.grid.as_ref().zip(times.first().zip(times.last()));
-        let windows = spanned.and_then(|(grid, (first, last))| {
-            first.abs_diff(*last).checked_div(grid.every()).map(|whole| whole.saturating_add(2))
+        let windows = self.grid.as_ref().and_then(|grid| {
+            let span = times.iter().max()?.abs_diff(*times.iter().min()?);
+            span.checked_div(grid.every()).map(|whole| whole.saturating_add(2))
         });
         let mut rest = times;
         let mut runs = std::iter::from_fn(|| {

@@ -82,3 +82,40 @@ async fn into_writes_each_of_many_short_series_under_its_own_tags() {
     let copy = answer(&engine, "SELECT max FROM copy GROUP BY *", Format::Json, false).await;
     assert_eq!(copy.1, 60);
 }
+
+#[tokio::test]
+async fn an_aggregate_over_many_short_groups_is_as_if_each_came_alone() {
+    let engine = engine().await;
+
+    let range = "WHERE time >= 0 AND time < 30s";
+    let subqueries = [
+        "SELECT v, s FROM m GROUP BY host".to_owned(),
+        "SELECT max(v) AS v, s FROM m GROUP BY host".to_owned(),
+        "SELECT sum(v) AS v, min(v WHERE rack != '3'), last(s) AS s FROM m GROUP BY *".to_owned(),
+        format!("SELECT max(v) AS v, first(s) AS s FROM m {range} GROUP BY time(10s), host"),
+        format!("SELECT v, host AS s FROM (SELECT max(v) AS v FROM m {range} GROUP BY host)"),
+        "SELECT v, host AS s FROM m GROUP BY rack".to_owned(),
+    ];
+    let statements = [
+        ("sum(v), count(s), median(v), mode(v), spread(v)", ""),
+        ("first(s), last(s), first(v), last(v)", ""),
+        ("max(v), s", ""),
+        ("min(v), host", ""),
+        ("top(v, 4), s", ""),
+        ("integral(v)", ""),
+        ("count(v)", "AND v > 6 AND s != 'text 1'"),
+        ("count(v)", "AND host =~ /h/"),
+        ("sum(v), last(s)", "GROUP BY time(20s)"),
+        ("sum(v)", "GROUP BY rack"),
+    ];
+
+    for subquery in &subqueries {
+        for (columns, rest) in statements {
+            let text = |limit| format!("SELECT {columns} FROM ({subquery} {limit}) {range} {rest}");
+            // A limit is counted for each group, which keeps the groups apart.
+            let (alone, _) = answer(&engine, &text("LIMIT 999"), Format::Json, true).await;
+            let (shared, _) = answer(&engine, &text(""), Format::Json, true).await;
+            assert_eq!(shared, alone, "{}", text(""));
+        }
+    }
+}

@@ -44,6 +44,7 @@ impl WindowAccumulator for QuantileAccumulator {
     const GROWS: bool = true;
 
     fn add(&mut self, run: &WindowRowRun<'_>) {
+        self.ranks.reserve(run.rows.len());
         each_rank(&run.column.values, run.rows.clone(), |_, rank| self.ranks.push(rank));
     }
 
@@ -98,6 +99,7 @@ impl WindowAccumulator for PercentileSelector {
     const GROWS: bool = true;
 
     fn add(&mut self, run: &WindowRowRun<'_>) {
+        self.rows.reserve(run.rows.len());
         each_rank(&run.column.values, run.rows.clone(), |row, rank| {
             self.rows.push((rank, run.times[row], self.rows.len()));
         });

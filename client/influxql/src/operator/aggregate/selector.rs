@@ -145,7 +145,7 @@ impl WindowAccumulator for BestRowSelector {
     fn add(&mut self, run: &WindowRowRun<'_>) {
         let (best, score) = self.order.best(run, run.rows.clone());
         // In merged series, several strings can have the best time.
-        let tied = (best..run.rows.end).take_while(|row| run.times[*row] == run.times[best]);
+        let tied = (best..run.rows.end).filter(|row| run.times[*row] == run.times[best]);
         let is_text = run.column.kind() == FieldType::String;
         for row in tied.take(if is_text { usize::MAX } else { 1 }) {
             if self.is_beaten_by(score, run.column.value(row).as_ref()) {
