@@ -31,6 +31,7 @@ mod evidence;
 mod failed_into;
 mod finished_windows;
 mod hangups;
+mod history;
 pub(crate) mod http;
 mod imported_passwords;
 mod incomplete_sources;

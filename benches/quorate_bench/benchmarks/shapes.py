@@ -21,7 +21,7 @@ LABELS = {
     "logs": ("logs", "a line"),
     "signals": ("500 signals with one in each line", "a value"),
     "float32": ("float32 readings", "a value"),
-    "home": ("a home in 104 weekly shards, as batches over HTTP make them", "a line"),
+    "home": ("two years of a home, in batches over HTTP", "a line"),
 }
 
 

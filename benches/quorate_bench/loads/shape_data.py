@@ -205,7 +205,7 @@ def float32(random: Random, size: float) -> Shape:
 
 
 def home(random: Random, size: float) -> Shape:
-    """Home Assistant with 150 entities and their text attributes, in 104 weekly shards."""
+    """Home Assistant with 150 entities and their text attributes, over 104 weeks."""
     count, weeks = int(200_000 * size), max(1, min(104, int(104 * size)))
     levels, gap = [random.randrange(3_000) for _ in range(150)], weeks * WEEK * 10**6 // count
 

@@ -2,7 +2,7 @@
 //!
 //! `known_series` and `spare_batches` cache batches with their series for later requests.
 //! `series_cache_memory` divides the memory between these two caches, and `active_series` finds the
-//! batches whose series are no longer written.
+//! batches whose series are no longer written. `history` plans long shard groups for past points.
 //!
 //! Invariants: a request succeeds only when each of its points has reached the consistency level,
 //! or was refused permanently and is named in the response. If any point may still succeed, the
@@ -33,6 +33,7 @@ use crate::{
 };
 
 mod active_series;
+pub(crate) mod history;
 pub(crate) mod known_series;
 mod reasons;
 pub(crate) mod series_cache_memory;

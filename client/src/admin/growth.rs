@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 use quorate_protocol::{
     boxed,
     change::{Change, MAX_NEW_GROUPS},
-    growth::History,
+    growth::{GrownGroup, History},
     id::PolicyId,
     map::Policy,
 };
@@ -50,6 +50,12 @@ impl Admin<'_> {
         let map = self.core.topology.map();
         let known = map.policies().find(|known| known.id == policy);
         let planned = known.map(|known| history.plan(known, now)).unwrap_or_default();
+        self.create_grown_groups(policy, &planned).await;
+    }
+
+    /// Creates these groups in a policy that lets its groups grow.
+    #[boxed]
+    pub async fn create_grown_groups(self, policy: PolicyId, planned: &[GrownGroup]) {
         for groups in planned.chunks(MAX_NEW_GROUPS) {
             let change = Change::CreateGrownGroups { policy, groups: groups.to_vec() };
             if let Err(error) = self.change_metadata(change).await {

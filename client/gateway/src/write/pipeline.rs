@@ -31,7 +31,10 @@ use crate::{
     encoding::protobuf::MalformedBody,
     http::{memory_budget::MemoryBudget, refusal::HttpRefusal},
     shared::SharedGatewayState,
-    store::{self, BatchWriteOutcome, UnsharedReason, WriteDestination, spare_batches::BatchLoan},
+    store::{
+        self, BatchWriteOutcome, UnsharedReason, WriteDestination, history::PlannedGroups,
+        spare_batches::BatchLoan,
+    },
 };
 
 /// The initial and the maximum number of a request's batches in flight.
@@ -132,8 +135,15 @@ impl<'a> BatchPipeline<'a> {
             request.intake().version = version.map(|version| Version(version.0.saturating_add(1)));
             let loan = request.loan();
             let kept_bytes = request.kept_bytes();
+            let client = self.shared.store.client();
+            let planned = PlannedGroups::of(client, self.to, &batch);
             if let Err(refusal) = self.begin(batch, loan, kept_bytes, version, is_last) {
                 self.failure = Some(refusal);
+            } else if let Some(planned) = planned {
+                // The batch has its memory now, but is not sent before it is polled.
+                let own_deadline = Instant::now() + self.shared.config.timeout();
+                let deadline = self.first_deadline.unwrap_or(own_deadline);
+                Box::pin(planned.create(client, deadline)).await;
             }
             if is_last {
                 break;
