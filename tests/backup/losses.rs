@@ -130,7 +130,8 @@ fn the_loss_of_an_only_copy_makes_snapshots_incomplete_until_it_is_accepted() {
         assert_eq!(restore(&client, dir.path(), first).await.unwrap().values, 40);
 
         accept(&client, old).await.unwrap();
-        assert!(accept(&client, new).await.unwrap_err().to_string().contains("move"));
+        let refusal = accept(&client, new).await.unwrap_err();
+        assert!(format!("{refusal:#}").contains("help: stop its node, move"), "{refusal:#}");
         while_stopped(&mut cluster, &client, || fs::remove_dir_all(files(new)).unwrap()).await;
         assert_eq!(lost(&incomplete(&client, &dir).await), [new]);
         accept(&client, new).await.unwrap();

@@ -92,7 +92,7 @@ fn a_rolling_restart_has_metadata_away_for_half_a_second_at_most() {
 
 fn refused(outcome: Result<quorate_protocol::change::Outcome, Error>) -> String {
     match outcome {
-        Err(Error::Refused { code: Code::Invalid, detail, .. }) => detail,
+        Err(error @ Error::Refused { code: Code::Invalid, .. }) => format!("{error:#}"),
         other => panic!("{other:?}"),
     }
 }

@@ -200,8 +200,8 @@ async fn refusals_of_nodes(operator: &mut Operator, database: &Database) -> Vec<
         Change::RegisterFields { database: database.id, fields: vec![field] },
         Change::CreateGroups { policy: database.default_policy, times: vec![0] },
     ] {
-        refusals
-            .push(operator.client.admin().change_metadata(change).await.unwrap_err().to_string());
+        let refusal = operator.client.admin().change_metadata(change).await.unwrap_err();
+        refusals.push(format!("{refusal:#}"));
     }
     refusals
 }

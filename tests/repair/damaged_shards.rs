@@ -361,7 +361,7 @@ fn an_only_owner_refuses_reads_until_a_loss_is_accepted_and_keeps_damaged_files_
         write_some(&client, 2, &ledger).await;
         for _ in 0..2 {
             for node in [None, Some(ONE)] {
-                let refusal = export(&client, "db", node).await.unwrap_err().to_string();
+                let refusal = format!("{:#}", export(&client, "db", node).await.unwrap_err());
                 assert!(refusal.contains(&advice), "{refusal}");
             }
             sleep(JOURNAL_TRIM_TIME).await;

@@ -72,7 +72,7 @@ async fn try_step(client: &Client, step: &Step) -> Result<(), Error> {
 async fn take(client: &Client, step: Step) -> Result<(), String> {
     wait_for("an answer", TIME_LIMIT, async || match try_step(client, &step).await {
         Err(error) if error.retryable() => Err(error.to_string()),
-        ended => Ok(ended.map_err(|error| error.to_string())),
+        ended => Ok(ended.map_err(|error| format!("{error:#}"))),
     })
     .await
 }
