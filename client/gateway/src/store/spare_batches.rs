@@ -2,6 +2,9 @@
 //! series. A line of a known series costs one comparison of its key, while a new series costs more
 //! than ten fields do.
 //!
+//! The [cache of remote write](super::known_series) does not serve here, because its few copies
+//! make concurrent requests take turns, which lowers their rate.
+//!
 //! Invariants: the series of all batches, lent or spare, take a bounded number of bytes. A batch
 //! serves one database, and has no rows when it is lent. If the senders' series do not fit, most
 //! requests bypass the pool, so that little work is spent on series that are evicted before they
