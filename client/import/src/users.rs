@@ -403,7 +403,7 @@ async fn create_missing(context: &ImportContext, users: &[ImportedUser]) -> Resu
         let edits = edits(user, present.is_none(), password);
         match context.retry(|| apply_until_refused(context, &edits)).await? {
             Some(error) => {
-                let warning = format!("the user {:?} is not copied: {error}", user.name);
+                let warning = format!("the user {:?} is not copied: {error:#}", user.name);
                 context.options.emit(Event::Warning(&warning));
             }
             None if is_locked => locked.push(user),

@@ -317,7 +317,7 @@ pub(crate) async fn show_counts(client: &Client, queries: &[DeleteQuery]) -> Res
         match client.preview_delete(query).await {
             Ok(more) => affected.extend(more),
             Err(error) if error.retryable() => {
-                tell(&format!("warning: the values cannot be counted now: {error}"));
+                tell(&format!("warning: the values cannot be counted now: {error:#}"));
                 return Ok(());
             }
             Err(error) => return Err(error.into()),

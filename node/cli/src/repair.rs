@@ -172,7 +172,7 @@ async fn accept(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
     bar.finish_and_clear();
     match why.filter(|_| failed > 0) {
         Some(why) => Err(Fail::failed(format!(
-            "{} cannot continue yet: {why}",
+            "{} cannot continue yet: {why:#}",
             count(failed, "shard", "shards")
         ))
         .help("'quorate status' shows the state of the nodes")),
@@ -323,7 +323,7 @@ impl<'a> RepairReporter<'a> {
         for (owner, ended) in ended {
             let (done, unheard) = match ended {
                 Ok(RepairReport { done, unheard, .. }) => (done, unheard),
-                Err(error) => (Repaired::default(), vec![(owner, error.to_string())]),
+                Err(error) => (Repaired::default(), vec![(owner, format!("{error:#}"))]),
             };
 
             sum(&mut self.total, &done);

@@ -86,7 +86,7 @@ async fn show_databases(client: &Client, args: &UsageArgs) -> Result<(), Fail> {
     for (at, name) in names.iter().enumerate() {
         let usage = match measure(client, name).await {
             Err(error) if args.database.is_none() && is_out_of_reach(&error) => {
-                tell(&format!("note: database '{name}' is left out: {error}"));
+                tell(&format!("note: database '{name}' is left out: {error:#}"));
                 continue;
             }
             usage => usage?,

@@ -120,7 +120,7 @@ pub(crate) async fn run(args: InviteArgs, env: Env) -> Result<(), Fail> {
         // command.
         if let Err(error) = record_certificate(client, &credentials).await {
             tell(&format!(
-                "warning: the cluster has not recorded the certificate, so revoking it needs its serial number or this host: {error}"
+                "warning: the cluster has not recorded the certificate, so revoking it needs its serial number or this host: {error:#}"
             ));
         }
         Ok(invitation.reveal())

@@ -151,7 +151,7 @@ async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), S
     }
 
     let wish = Wish::Drain { node, leave: false };
-    let mut plan = client.admin().wish(wish).await.map_err(|error| error.to_string())?;
+    let mut plan = client.admin().wish(wish).await.map_err(|error| format!("{error:#}"))?;
     let mut spinner = WaitSpinner::new();
     let left = loop {
         let owns = client.map().shards().any(|place| place.shard.owners.contains(&node));

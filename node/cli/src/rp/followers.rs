@@ -62,7 +62,7 @@ impl LeftBehindWarnings {
             Err(error) => {
                 let old = &change.old.name;
                 return Self(vec![format!(
-                    "it is not known which continuous queries and subscriptions use '{old}': {error}"
+                    "it is not known which continuous queries and subscriptions use '{old}': {error:#}"
                 )]);
             }
         };

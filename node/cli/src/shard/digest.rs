@@ -243,7 +243,7 @@ impl<'a> DigestReporter<'a> {
     fn add(&mut self, shard: &SelectedShard, answers: &DigestsByReplica) -> Result<(), Fail> {
         for (node, answer) in answers {
             if let Err(error) = answer {
-                self.errors.entry(*node).or_insert_with(|| error.to_string());
+                self.errors.entry(*node).or_insert_with(|| format!("{error:#}"));
             }
         }
 

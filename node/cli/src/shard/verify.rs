@@ -96,7 +96,7 @@ async fn online(client: &Client, args: &VerifyShardsArgs) -> Result<(), Fail> {
         answers.sort_by_key(|(owner, _)| *owner);
         for (owner, answer) in answers {
             let name = name_of(&map, owner);
-            add(&mut reporter, shard, &name, answer.map_err(|error| error.to_string()))?;
+            add(&mut reporter, shard, &name, answer.map_err(|error| format!("{error:#}")))?;
         }
     }
 

@@ -37,7 +37,7 @@ impl WaitCondition {
             if self == Self::Healthy { Ok(None) } else { current_moves(client, timeout).await }
         };
         let (status, moves) = tokio::join!(Snapshot::within(client, timeout), moves);
-        let unknown = moves.as_ref().err().map(|why| format!("the moves are unknown: {why}"));
+        let unknown = moves.as_ref().err().map(|why| format!("the moves are unknown: {why:#}"));
         let status = Snapshot { moves: moves.ok().flatten(), ..status };
         let mut unmet = match self {
             Self::Healthy => status.complaints(),

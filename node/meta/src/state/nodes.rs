@@ -56,7 +56,7 @@ pub(super) fn add(
             return Err(refuse(
                 Code::AlreadyExists,
                 format!(
-                    "node {name} is registered with another data directory: if that is lost, \
+                    "node {name} is registered with another data directory; help: if that is lost, \
                      start the node again once all members run this version"
                 ),
             ));
@@ -135,7 +135,7 @@ pub(super) fn keep_a_voter(map: &ClusterMap, without: NodeId) -> Result<(), Chan
     if others.any(|node| node.state == NodeState::Active) {
         return Ok(());
     }
-    Err(refuse(Code::Invalid, "no other node may vote on metadata: promote one first"))
+    Err(refuse(Code::Invalid, "no other node may vote on metadata; help: promote one first"))
 }
 
 pub(super) fn set_zone(

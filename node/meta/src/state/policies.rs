@@ -49,7 +49,7 @@ pub(super) fn create(
         Some(known) => {
             return Err(refuse(
                 Code::AlreadyExists,
-                format!("policy {} exists with other settings: alter it", known.name),
+                format!("policy {} exists with other settings; help: alter it", known.name),
             ));
         }
         None if database.policies.len() >= MAX_POLICIES => {
