@@ -2,9 +2,9 @@
 //! group grow only beside one whose size it knows, and a history passes its weeks too fast for
 //! that.
 //!
-//! Invariants: a batch counts as a sample of a whole history only if it has several series side by
-//! side, which belong to no single source. A backfill that goes series by series, or host by host,
-//! therefore keeps ordinary groups. A failure here fails no write.
+//! Invariants: a batch counts as a sample of a whole history only if it has many series side by
+//! side, which share no tag value. A backfill that goes series by series therefore keeps ordinary
+//! groups, and so does one that goes by the values of a tag. A failure here fails no write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +22,8 @@ use super::WriteDestination;
 const HOUR: u64 = WEEK / (7 * 24);
 /// A batch that covers less time says too little about the density of its history.
 const MIN_SPAN: u64 = HOUR;
+/// Fewer series than this are more likely those of one source than of a whole history.
+const MIN_SERIES: usize = 10;
 /// Rows are in the order of time if none lies further than this before an earlier one.
 const MAX_DISORDER: u64 = 24 * HOUR;
 /// The groups are planned for a history that is this many times as dense as the batch.
@@ -101,7 +103,9 @@ impl HistorySample {
     fn of(batch: &Batch) -> Option<Self> {
         let measurements = batch.measurements().iter();
         let orders: Vec<RowOrder> = measurements.map(RowOrder::of).collect::<Option<_>>()?;
-        if !orders.iter().any(RowOrder::is_interleaved) || has_common_tag(batch, &orders) {
+        let series: usize = orders.iter().map(|order| order.first_times.len()).sum();
+        let is_interleaved = orders.iter().any(RowOrder::is_interleaved);
+        if series < MIN_SERIES || !is_interleaved || has_common_tag(batch, &orders) {
             return None;
         }
 
@@ -238,6 +242,9 @@ mod tests {
 
         let of_one_host = rows.iter().map(|(tags, at)| (format!("host=a,{tags}"), *at));
         assert_eq!(planned_weeks(of_one_host), [0; 0]);
+
+        let of_three_sensors = rows.iter().filter(|(tags, _)| tags.as_str() < "id=3").cloned();
+        assert_eq!(planned_weeks(of_three_sensors), [0; 0]);
 
         let shuffled = (0..rows.len()).map(|at| rows[at * 101 % rows.len()].clone());
         assert_eq!(planned_weeks(shuffled), [0; 0]);
