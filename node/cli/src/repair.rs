@@ -171,11 +171,12 @@ async fn accept(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
 
     bar.finish_and_clear();
     match why.filter(|_| failed > 0) {
-        Some(why) => Err(Fail::failed(format!(
-            "{} cannot continue yet: {why:#}",
-            count(failed, "shard", "shards")
-        ))
-        .help("'quorate status' shows the state of the nodes")),
+        Some(why) => {
+            let shards = count(failed, "shard", "shards");
+            Err(Fail::from(why)
+                .map_facts(|facts| format!("{shards} cannot continue yet: {facts}"))
+                .help("'quorate status' shows the state of the nodes"))
+        }
         None => {
             let mut out = Output::new();
             out.line("all shards continue with the copies that are left")?;

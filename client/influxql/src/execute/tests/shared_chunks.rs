@@ -12,7 +12,8 @@ async fn engine() -> Engine {
         let name = format!("{}{host}", ["h", "\u{1}", "é \""][host as usize % 3]);
         let point = Point::builder("m").tag("host", name).tag("rack", (host % 7).to_string());
         let point = point.field("v", (host * 7 + step * 5) % 13);
-        let point = if host % 11 == 0 { point } else { point.field("s", format!("text {step}")) };
+        let point =
+            if host % 11 == 0 { point } else { point.field("s", format!("text {step} {host}")) };
         if host % 13 != 5 || step != host % 3 {
             batch.push(&point.at(step * 10 * SECOND).unwrap());
         }
@@ -103,7 +104,7 @@ async fn an_aggregate_over_many_short_groups_is_as_if_each_came_alone() {
         ("min(v), host", ""),
         ("top(v, 4), s", ""),
         ("integral(v)", ""),
-        ("count(v)", "AND v > 6 AND s != 'text 1'"),
+        ("count(v)", "AND v > 6 AND s !~ /^text 1/"),
         ("count(v)", "AND host =~ /h/"),
         ("sum(v), last(s)", "GROUP BY time(20s)"),
         ("sum(v)", "GROUP BY rack"),
