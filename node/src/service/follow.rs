@@ -64,12 +64,13 @@ impl NodeServices {
             }
         }
         let stopping = reply.stopping();
+        let stopped = "this node stops; help: use another replica";
         let flow_control = reply.outlet();
         let mut subscriber = FeedSubscriber { peer, reply: &mut reply };
         let ended = tokio::select! {
             biased;
             ended = self.feeds.serve(&self.cx, request, condition, &flow_control, &mut subscriber) => ended,
-            () = stopping => Ok(self.cx.failure(Code::ShuttingDown, "this node stops; help: use another replica")),
+            () = stopping => Ok(self.cx.failure(Code::ShuttingDown, stopped)),
         };
         if let Ok(failure) = ended {
             reply.fail(failure).await;
