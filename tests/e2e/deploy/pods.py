@@ -91,6 +91,15 @@ class Pods(unittest.TestCase):
         wait_until("the answer", lambda: first.succeeds(query))
         wait_until("the refusal", lambda: "401" in second.attempt(query).stderr)
 
+    def test_founding_waits_for_the_process_of_its_own_pod(self) -> None:
+        pod = Pod(self, 0)
+        pod.run(f"{INVITE} db-0")
+        founding = pod.start(["sh", "-c", pod.named(FOUND)])
+        wait_until("the wait", lambda: "has not created" in pod.log() or founding.poll() is not None)
+
+        pod.begin()
+        self.assertEqual(founding.wait(), 0, pod.log())
+
     def test_a_pod_of_another_namespace_takes_no_place(self) -> None:
         first = Pod(self, 0)
         second = Pod(self, 1)

@@ -94,6 +94,11 @@ async fn found(args: FoundClusterArgs, env: &Env) -> Result<String, Fail> {
         pacer.pause(&why).await?;
     }
 
+    // This command may run before the container's process has created the directory.
+    while !host.dir.exists() {
+        pacer.pause(&format!("this pod has not created {} yet", host.dir.display())).await?;
+    }
+
     // The waiting process has the lock of the directory, and writes nothing before a cluster or
     // this record exists.
     if host.record()?.is_none() {
