@@ -187,6 +187,8 @@ fn a_query_has_its_own_time_limit_and_ends_when_its_client_leaves_or_stops_readi
         leaving.send(&query("GET", small, "").bytes()).await.unwrap();
         sleep(Duration::from_millis(50)).await;
         assert_eq!(get(addr, small, "").await.status, 503);
+        // Closing alone sends nothing while a process that another test starts shares the socket.
+        leaving.finish().await.unwrap();
         drop(leaving);
         sleep(Duration::from_millis(400)).await;
         assert_eq!(get(addr, small, "").await.status, 200);
