@@ -13,12 +13,15 @@ use quorate_client::Client;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     limit::{real, soak},
-    observe::{TIME_LIMIT, create_database, export, wait_for},
+    observe::{TIME_LIMIT, create_database, export, wait_for, wait_until},
     process::Processes,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tokio::{io::AsyncWriteExt, process::Child};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    process::Child,
+};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 const NODE: NodeId = NodeId(1);
@@ -505,6 +508,65 @@ fn a_load_waits_until_its_nodes_are_back() {
         assert_eq!((&report["points"], &report["errors"]), (&20_000.into(), &0.into()), "{report}");
         all_there(&scene).await;
         scene.client.close().await;
+    });
+}
+
+/// A load of a pipe whose node was killed after the first reading. It has had the readings up to
+/// `last`, and their batches have failed.
+async fn stream_in_outage(scene: &mut Scene, flags: &[&str], last: usize) -> Child {
+    let args = [&["write", "db", "--timeout", "300ms", "--json"], flags].concat();
+    let mut child = scene.cluster.spawn_quorate(&args, Stdio::piped());
+    let input = child.stdin.as_mut().unwrap();
+    input.write_all(b"boiler,reading=0 v=1\n").await.unwrap();
+    wait_until("the first reading", async || !scene.export("db").await.is_empty()).await;
+
+    scene.cluster.kill(NODE).await;
+    input.write_all(b"boiler,reading=1 v=1\n").await.unwrap();
+    let mut report = String::new();
+    BufReader::new(child.stderr.as_mut().unwrap()).read_line(&mut report).await.unwrap();
+    assert!(report.contains("trying again for as long as the input is open"), "{report}");
+
+    // These are several times what the pipe and the load hold while there is no outage.
+    let padding = "x".repeat(1_000);
+    for reading in 2..=last {
+        let line = format!("boiler,reading={reading} v=1,s=\"{padding}\"\n");
+        input.write_all(line.as_bytes()).await.unwrap();
+    }
+    child
+}
+
+#[test]
+fn a_stream_is_read_and_stamped_while_its_node_is_down() {
+    real(async {
+        let mut scene = Scene::start(&["db"]).await;
+        let child = stream_in_outage(&mut scene, &["--batch", "100"], 5_000).await;
+        scene.cluster.restart(NODE).await;
+
+        let ended = child.wait_with_output().await.unwrap();
+        assert_eq!(ended.status.code(), Some(0), "{}", String::from_utf8_lossy(&ended.stderr));
+        assert_eq!(scene.export("db").await.lines().count(), 5_001);
+        scene.client.close().await;
+    });
+}
+
+#[test]
+fn a_stream_that_is_interrupted_in_an_outage_saves_its_lines() {
+    real(async {
+        let mut scene = Scene::start(&["db"]).await;
+        let rejects = scene.path("bad.lp");
+        let flags = ["--batch", "100", "--rejects", text(&rejects)];
+        let mut child = stream_in_outage(&mut scene, &flags, 2_000).await;
+
+        // The load has read the last reading once it has taken more than the pipe holds.
+        let mut input = child.stdin.take().unwrap();
+        input.write_all(format!("#{}\n", "x".repeat(1 << 18)).as_bytes()).await.unwrap();
+        signal(&child, Signal::TERM);
+        assert_ne!(child.wait_with_output().await.unwrap().status.code(), Some(0));
+
+        let saved = std::fs::read_to_string(&rejects).unwrap();
+        let readings = saved.lines().filter(|line| line.starts_with("boiler"));
+        let stamped = readings.filter(|line| line.split(' ').count() == 3);
+        assert_eq!(stamped.count(), 2_000);
     });
 }
 

@@ -436,7 +436,7 @@ fn the_command_line_traces_what_failed_or_was_slow() {
         }
         cluster.kill(THREE).await;
         let args = ["write", "db", file, "--trace", "--consistency", "all", "--timeout", "3s"];
-        let failed = cluster.quorate(&args).await;
+        let failed = cluster.quorate(&[&args[..], &["--retry", "0"]].concat()).await;
         assert_eq!(failed.code, Some(1), "{failed:?}");
         for line in ["batch 1 failed: write to", "level missed", "told the caller: failed"] {
             assert!(failed.stderr.contains(line), "{failed:?}");

@@ -46,6 +46,7 @@ impl BlockLoader {
             options.parser_options(),
             RejectsWriter::open(options)?,
             InFlight::One,
+            None,
         );
         sender.start(client);
         let times = LineTimes::new(options, false);

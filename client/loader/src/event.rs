@@ -36,7 +36,8 @@ pub enum Event<'a> {
     Retrying {
         /// The failure.
         error: &'a WriteError,
-        /// How long the load keeps trying.
+        /// How long the load keeps trying. [`Duration::MAX`] means for as long as its input, which
+        /// is a stream, stays open.
         limit: Duration,
     },
     /// A batch failed or was slow; see [`LoadOptions::trace`](crate::LoadOptions::trace).

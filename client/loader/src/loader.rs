@@ -2,7 +2,8 @@
 //! until every batch has its answer.
 //!
 //! Invariants: the next batches are read while earlier batches are in flight. After an interruption
-//! nothing new is sent, and the batches in flight still get their answers.
+//! the batches in flight still get their answers. Nothing new is sent, except the lines of a stream
+//! that have piled up in an outage, which are then stored or reported.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -56,8 +57,7 @@ pub struct Interrupter(Arc<Notify>);
 
 impl Interrupter {
     /// Makes the load stop sending, wait for the batches in flight, and end with
-    /// [`Error::Interrupted`]. If the load is already waiting for its last answers, it ends at once
-    /// with [`Error::Abandoned`].
+    /// [`Error::Interrupted`]. A second call ends it at once, with [`Error::Abandoned`].
     pub fn interrupt(&self) {
         self.0.notify_one();
     }
@@ -67,7 +67,7 @@ impl Loader {
     /// Checks the options, and opens the input, the state file and the rejects file.
     ///
     /// This call blocks. To resume a load, it reads all of the input that earlier runs have loaded.
-    /// If lines get the time of their arrival, the stream is read from now on.
+    /// A stream is read from now on.
     ///
     /// # Errors
     /// If an option is invalid, a file cannot be opened, or the state file is in use or belongs to
@@ -88,11 +88,12 @@ impl Loader {
         };
 
         // Lines that arrive while the program connects must not end up in a single read.
-        if input.times.uses_arrivals() {
+        if input.size.is_none() {
             input.read_ahead = Some(BlockQueue::start(&mut input)?);
         }
 
-        let mut sender = LoadSender::new(options, parsing, rejects, InFlight::adaptive());
+        let stream = input.read_ahead.as_ref().map(BlockQueue::control);
+        let mut sender = LoadSender::new(options, parsing, rejects, InFlight::adaptive(), stream);
         if let Some(checkpointer) = checkpointer {
             sender.resume(checkpointer);
         }
@@ -253,40 +254,54 @@ async fn run(
     interrupts: &Notify,
 ) -> Result<(), Error> {
     let mut batches = read::start(input, sender.batch_size.clone(), sender.parser_options)?;
+    let retry = sender.retry.clone();
+    let has_state = sender.has_state();
+
     let mut read_error = None;
-    let mut interrupted = false;
-    while !interrupted {
-        let next = tokio::select! {
-            next = batches.recv() => next,
-            () = interrupts.notified() => {
-                interrupted = true;
-                None
+    let send_all = async {
+        while let Some(next) = batches.recv().await {
+            match next.and_then(|mut parsed| moves.apply(&mut parsed).map(|()| parsed)) {
+                Ok(parsed) => {
+                    hidden_tags.check(&parsed).await?;
+                    sender.send(parsed).await?;
+                }
+                Err(error) => {
+                    read_error = Some(error);
+                    break;
+                }
             }
-        };
+        }
+        Ok(())
+    };
 
-        let moved = |mut parsed| moves.apply(&mut parsed).map(|()| parsed);
-        let parsed = match next.map(|result| result.and_then(moved)) {
-            Some(Ok(parsed)) => parsed,
-            Some(Err(error)) => {
-                read_error = Some(error);
-                break;
-            }
-            None => break,
-        };
+    let interruption = async {
+        interrupts.notified().await;
+        retry.stop.cancel();
 
-        let send = async {
-            hidden_tags.check(&parsed).await?;
-            sender.send(parsed).await
+        // Only this load has the lines that a stream has brought during an outage. It goes on to
+        // the last of them, so that each is stored, or counted and kept in the rejects file.
+        let Some(stream) = retry.outage.waiting_stream().filter(|_| !has_state) else {
+            return Ok(());
         };
+        stream.cut_off();
+        interrupts.notified().await;
+        Err(Error::Abandoned)
+    };
+
+    tokio::select! {
+        biased;
+        ended = interruption => ended?,
+        sent = send_all => sent?,
+    }
+
+    // An interruption also ends the retries of the last batches, whose lines are then reported.
+    if !retry.stop.is_cancelled() {
         tokio::select! {
-            sent = send => sent?,
-            () = interrupts.notified() => interrupted = true,
+            drained = sender.drain() => drained?,
+            () = interrupts.notified() => retry.stop.cancel(),
         }
     }
 
-    if interrupted {
-        sender.stop_retrying();
-    }
     // The batches in flight get their answers within the timeout. A user who cannot wait interrupts
     // again.
     tokio::select! {
@@ -295,8 +310,8 @@ async fn run(
     }
 
     match read_error {
+        _ if retry.stop.is_cancelled() => Err(Error::Interrupted { line: sender.next_line() }),
         Some(error) => Err(error),
-        None if interrupted => Err(Error::Interrupted { line: sender.next_line() }),
         None => sender.mark_finished(),
     }
 }

@@ -17,9 +17,6 @@ use crate::{
     parse::csv::CsvOptions,
 };
 
-/// How long a load with a state file sends a failed batch again, unless the user chooses.
-const RETRY_WITH_STATE: Duration = Duration::from_secs(60);
-
 /// Where a load writes, how it reads its input, and what it does about failures.
 ///
 /// Messages name options by the flags of `quorate write`. The methods have the same names, except
@@ -35,7 +32,7 @@ pub struct LoadOptions {
     pub(crate) reading: ReadOptions,
     pub(crate) default_time: Option<i64>,
     pub(crate) batch: Option<u32>,
-    retry: Option<Duration>,
+    pub(crate) retry: Option<Duration>,
     pub(crate) rejects: Option<PathBuf>,
     pub(crate) rate: Option<u64>,
     pub(crate) state: Option<PathBuf>,
@@ -151,9 +148,10 @@ impl LoadOptions {
         self
     }
 
-    /// How long a batch is sent again after a temporary failure. The default is one minute with a
-    /// state file, and otherwise zero. After that time, a load with a state file stops. A load
-    /// without one, or with a `limit` of zero, counts the lines as failed and continues.
+    /// How long the load sends failed batches again while none makes progress. The default is one
+    /// minute, which for a stream begins only when its input has ended. After that time, a load
+    /// with a state file stops. A load without one, or with a `limit` of zero, counts the lines as
+    /// failed and continues.
     pub fn retry(mut self, limit: Duration) -> Self {
         self.retry = Some(limit);
         self
@@ -202,10 +200,6 @@ impl LoadOptions {
     pub(crate) fn parser_options(&self) -> Options {
         let default_time = self.default_time.unwrap_or_else(|| now(&self.env));
         Options { precision: self.precision, default_time }
-    }
-
-    pub(crate) fn retry_limit(&self) -> Duration {
-        self.retry.unwrap_or(if self.state.is_some() { RETRY_WITH_STATE } else { Duration::ZERO })
     }
 }
 

@@ -23,7 +23,10 @@ use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3;
 
 pub(crate) use self::{
-    batch_size::BatchSize, queue::BlockQueue, repeats::MAX_REMEMBERED_ROWS, times::LineTimes,
+    batch_size::BatchSize,
+    queue::{BlockQueue, ReadingControl},
+    repeats::MAX_REMEMBERED_ROWS,
+    times::LineTimes,
 };
 use self::{queue::InputBlock, repeats::RepeatedRowDetector};
 use crate::{

@@ -7,6 +7,7 @@
 //! stops at a batch that could succeed later.
 
 mod in_flight;
+mod outage;
 mod retry;
 
 use std::{collections::BTreeMap, future::poll_fn, sync::Arc, task::Poll, time::Duration};
@@ -26,7 +27,7 @@ use crate::{
     event::{Event, LoadObserver, Progress},
     input::InputCheckpoint,
     options::LoadOptions,
-    read::{BatchSize, ParsedBatch},
+    read::{BatchSize, ParsedBatch, ReadingControl},
     rejects::RejectsWriter,
     report::{Report, Tally},
     state::LoadCheckpointer,
@@ -35,6 +36,10 @@ use crate::{
 /// A load with a rate limit sends the points of this much time at once. It is short, so that the
 /// load sends evenly.
 const BURST_DURATION: Duration = Duration::from_millis(100);
+
+/// The timeout of a batch that is sent after an interruption during an outage. Many may be left,
+/// and the user waits.
+const INTERRUPTED_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Limits the batches that have begun but are not counted yet, as a multiple of the batches in
 /// flight.
@@ -55,7 +60,7 @@ pub(crate) struct LoadSender {
     database: String,
     options: Arc<WriteOptions>,
     in_flight: InFlight,
-    retry: RetryPolicy,
+    pub(crate) retry: RetryPolicy,
     /// The limit in points per second, if there is one.
     rate: Option<u64>,
     limiter: RateLimiter,
@@ -91,6 +96,7 @@ impl LoadSender {
         parsing: Options,
         rejects: RejectsWriter,
         in_flight: InFlight,
+        stream: Option<ReadingControl>,
     ) -> Self {
         let convert_integers = options.reading.mixed_types != Some(MixedTypes::Split);
         let write = WriteOptions { convert_integers, ..options.write.clone() };
@@ -106,7 +112,7 @@ impl LoadSender {
             database: options.database.clone(),
             options: Arc::new(if options.trace.is_some() { write.with_history() } else { write }),
             in_flight,
-            retry: RetryPolicy::new(options),
+            retry: RetryPolicy::new(options, stream),
             rate: options.rate,
             limiter: RateLimiter::new(BURST_DURATION),
             trace: options.trace,
@@ -212,6 +218,9 @@ impl LoadSender {
         if !parsed.is_line_protocol() {
             Arc::make_mut(&mut options).convert_integers = false;
         }
+        if self.retry.stop.is_cancelled() {
+            Arc::make_mut(&mut options).timeout = self.options.timeout.min(INTERRUPTED_TIMEOUT);
+        }
 
         let retry = self.retry.clone();
         let mut write = Box::pin(async move {
@@ -233,9 +242,9 @@ impl LoadSender {
         }
     }
 
-    /// Ends all retries: batches that fail from now on are not sent again.
-    pub(crate) fn stop_retrying(&self) {
-        self.retry.stop.cancel();
+    /// Whether the load has a state file, from which it can continue after an interruption.
+    pub(crate) const fn has_state(&self) -> bool {
+        self.checkpointer.is_some()
     }
 
     /// Waits until every batch has its answer.
@@ -287,7 +296,7 @@ impl LoadSender {
     /// A load that can resume ends at the first batch that may succeed later, because skipping the
     /// batch would lose it.
     fn stop_at(&self, answered: &mut AnsweredBatch) -> Option<Error> {
-        let can_resume = self.checkpointer.is_some() && !self.retry.limit.is_zero();
+        let can_resume = self.has_state() && self.retry.outage.allows_retries();
         let may_succeed = |error: &WriteError| error.retryable() || error.blocked().is_some();
         let source =
             answered.outcome.as_mut()?.error.take_if(|error| can_resume && may_succeed(error))?;

@@ -89,9 +89,10 @@ same points since: then the values of the load win. The input must begin with th
 load reads and compares. Lines without a time keep the time of the first start. Only one load at a time
 may use a state file.
 
-Failed batches: if nodes are down, the load sends a batch again for --retry. With --state it then stops,
-and the same command continues there. Without --state, or with --retry 0, it skips the batch, and
---rejects keeps its lines. If a part of a batch was written in time, the load continues with the rest.";
+Failed batches: if nodes are down, the load sends its batches again until it has made no progress for
+--retry. With --state it then stops, and the same command continues there. Without --state, or with
+--retry 0, it skips the batches that fail, and --rejects keeps their lines. By default a pipe is retried for
+as long as it is open. Up to 64 MiB of its lines wait meanwhile, and keep the times of their arrival.";
 
 /// Write line protocol or CSV from a file or standard input
 #[derive(Args, Debug)]
@@ -127,8 +128,8 @@ pub(crate) struct WriteArgs {
     /// How long a batch may take to reach its consistency level
     #[arg(long, value_name = "D", default_value = "10s", value_parser = parse_positive)]
     timeout: u64,
-    /// How long to send a batch again after a temporary failure; 0 for never [default: 1m with
-    /// --state, otherwise 0]
+    /// How long to send failed batches again without progress; 0 for never [default: 1m, for a pipe
+    /// from the end of its input]
     #[arg(long, value_name = "D", value_parser = parse_duration)]
     retry: Option<u64>,
     /// File for lines that were not written, with reasons

@@ -55,11 +55,6 @@ impl LineTimes {
         }
     }
 
-    /// Whether lines without a time get the time of their arrival.
-    pub(crate) const fn uses_arrivals(&self) -> bool {
-        self.env.is_some()
-    }
-
     /// Whether the user has given the precision.
     pub(crate) const fn has_precision(&self) -> bool {
         self.unit.is_none()

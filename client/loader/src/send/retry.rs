@@ -6,10 +6,7 @@
 //! the batch was written, or shard groups were created for it, the attempt counts as progress, and
 //! the rest is sent again.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use quorate_client::{
     Client, Env, WriteOptions,
@@ -17,52 +14,48 @@ use quorate_client::{
     transport::backoff::Backoff,
     write::Receipt,
 };
-use quorate_memory::MutexExt;
 use quorate_protocol::{batch::Batch, code::Class};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::outage::{OutageClock, RetryOutlook};
 use crate::{
     event::{Event, LoadObserver},
     options::LoadOptions,
+    read::ReadingControl,
 };
 
 /// The pause between two attempts starts at the first value, and doubles up to the second.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
-/// How often a load reports an outage that lasts.
-const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Decides how long failed batches are sent again. The batches of a load share clones of one
 /// policy.
 #[derive(Clone)]
 pub(crate) struct RetryPolicy {
-    /// How long a batch is sent again after it last made progress; zero for no retries.
-    pub(crate) limit: Duration,
+    pub(crate) outage: Arc<OutageClock>,
     env: Env,
     observer: LoadObserver,
     /// Cancelled when the load is interrupted, which ends all retries.
     pub(crate) stop: CancellationToken,
-    /// When an outage was last reported, if no batch has been written since.
-    outage_reported_at: Arc<Mutex<Option<Instant>>>,
 }
 
 /// The result of all attempts to write a batch.
 pub(crate) struct BatchSendOutcome {
-    /// The receipts of all attempts, except a last attempt that ended in `error`.
+    /// The receipts of the attempts that have stored or dropped rows, except a last attempt that
+    /// ended in `error`.
     pub(crate) receipts: Vec<Receipt>,
     /// The rows that were not written in the end.
     pub(crate) error: Option<WriteError>,
 }
 
 impl RetryPolicy {
-    pub(crate) fn new(options: &LoadOptions) -> Self {
+    pub(crate) fn new(options: &LoadOptions, stream: Option<ReadingControl>) -> Self {
         Self {
-            limit: options.retry_limit(),
+            outage: Arc::new(OutageClock::new(options, stream)),
             env: options.env.clone(),
             observer: options.observer.clone(),
             stop: CancellationToken::new(),
-            outage_reported_at: Arc::default(),
         }
     }
 
@@ -80,72 +73,62 @@ impl RetryPolicy {
         let mut result = client.write(database, batch, options).await;
 
         let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
-        let mut until = self.deadline();
+        let mut is_resent = false;
         loop {
             let error = match result {
                 Ok(receipt) => {
-                    *self.outage_reported_at.locked() = None;
+                    self.outage.progressed();
                     receipts.push(receipt);
                     return BatchSendOutcome { receipts, error: None };
                 }
                 Err(error) => error,
             };
 
-            // After progress, the rest is sent again at once, and the time limit starts anew.
             let before = std::mem::replace(&mut known, metadata_counters(client));
             let failed = error.rows().count();
             let wrote_some = std::mem::replace(&mut left, failed) > failed;
-            if (wrote_some || (known > before && waits_for_metadata(&error)))
-                && error.retryable()
-                && !self.stop.is_cancelled()
-            {
-                result = client.resend(database, batch, &error, options).await;
-                receipts.push(*error.receipt);
-                until = self.deadline();
-                continue;
+            let has_new_groups = known > before && waits_for_metadata(&error);
+
+            // The certificate of a client that is locked out may be renewed meanwhile.
+            let is_temporary = error.retryable() || error.blocked() == Some(Blocked::LockedOut);
+            // While one shard is down, the first attempt of every batch still writes to the others.
+            // That must not start the limit anew.
+            let ends_outage = wrote_some && (is_resent || !is_temporary);
+            if ends_outage || has_new_groups {
+                self.outage.progressed();
             }
 
-            let next = Instant::now() + backoff.failed(&*self.env.entropy);
-            // The certificate of a client that is locked out may be renewed meanwhile.
-            if !(error.retryable() || error.blocked() == Some(Blocked::LockedOut))
-                || until.is_some_and(|until| next > until)
-                || self.stop.is_cancelled()
-            {
+            // After progress, the rest is sent again at once.
+            let skips_pause = (wrote_some || has_new_groups) && error.retryable();
+            let tries_again = is_temporary
+                && !self.stop.is_cancelled()
+                && (skips_pause || self.pause(&error, &mut backoff).await);
+            if !tries_again {
                 return BatchSendOutcome { receipts, error: Some(error) };
             }
 
-            self.report(&error, until);
-            tokio::select! {
-                () = self.stop.cancelled() => return BatchSendOutcome { receipts, error: Some(error) },
-                () = sleep_until(next) => {}
-            }
-
             result = client.resend(database, batch, &error, options).await;
-            receipts.push(*error.receipt);
+            is_resent = true;
+            // A stream may retry for days, and the other receipts count for nothing.
+            if wrote_some {
+                receipts.push(*error.receipt);
+            }
         }
     }
 
-    /// Reports an outage when it begins, and then from time to time, with the time that is left.
-    fn report(&self, error: &WriteError, until: Option<Instant>) {
-        let now = Instant::now();
-        let earlier = {
-            let mut reported = self.outage_reported_at.locked();
-            if reported.is_some_and(|at| now - at < REPORT_INTERVAL) {
-                return;
-            }
-            reported.replace(now)
-        };
+    /// Waits before the next attempt. Returns false if there is none, because the outage has lasted
+    /// too long or the load is interrupted.
+    async fn pause(&self, error: &WriteError, backoff: &mut Backoff) -> bool {
+        let RetryOutlook { time_left, is_report_due } = self.outage.failed(Instant::now());
+        let pause = backoff.failed(&*self.env.entropy);
+        if pause > time_left {
+            return false;
+        }
 
-        let limit = match (earlier, until) {
-            (Some(_), Some(until)) => Duration::from_secs((until - now).as_secs().max(1)),
-            _ => self.limit,
-        };
-        self.observer.emit(Event::Retrying { error, limit });
-    }
-
-    /// When retries that begin now must end; none if the limit is too large for the clock.
-    fn deadline(&self) -> Option<Instant> {
-        Instant::now().checked_add(self.limit)
+        if is_report_due {
+            self.observer.emit(Event::Retrying { error, limit: time_left });
+        }
+        self.stop.run_until_cancelled(sleep(pause)).await.is_some()
     }
 }
 

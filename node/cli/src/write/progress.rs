@@ -10,6 +10,7 @@ use std::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use indicatif::ProgressBar;
@@ -95,8 +96,7 @@ impl LoadConsole {
             Event::Warning(text) => self.print_line(text),
             Event::Rejected(line) if !self.has_rejects_file => self.show_rejected(line),
             Event::Retrying { error, limit } => {
-                let limit = format_duration(u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX));
-                let facts = format!("{error}; trying again for up to {limit}");
+                let facts = format!("{error}; trying again for {}", retry_time(limit));
                 self.print_line(&Diagnostic::advised(facts, &error.advice()).to_string());
             }
             Event::Trace { batch, failed, history } => {
@@ -138,4 +138,13 @@ fn new_bar(size: Option<u64>) -> ProgressBar {
     };
     animate(&bar, style);
     bar
+}
+
+/// Says for how long a load still retries. Only a limit under a second shows its fraction.
+fn retry_time(limit: Duration) -> String {
+    if limit == Duration::MAX {
+        return "as long as the input is open".to_owned();
+    }
+    let shown = if limit.as_secs() == 0 { limit } else { Duration::from_secs(limit.as_secs()) };
+    format!("up to {}", format_duration(u64::try_from(shown.as_nanos()).unwrap_or(u64::MAX)))
 }
