@@ -70,7 +70,7 @@ use self::call::WriteCoordinator;
 pub use self::conflict::TypeConflict;
 pub(crate) use self::{
     call::{WhenBudgetFull, interrupted, write},
-    converged::converged,
+    converged::{converged, live_replicas},
     resend::resend,
     rows::selection,
     sent::send,

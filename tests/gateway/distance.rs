@@ -79,6 +79,45 @@ fn a_large_body_is_stored_in_order_however_far_the_cluster_is() {
 }
 
 #[test]
+fn the_shell_of_influxdb_waits_for_the_replicas_that_are_up_and_needs_a_quorum() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 3504).await;
+        let client = cluster.client().await;
+        create_database(&client, "metrics", 3).await;
+        let gateway = gateway(&client, GatewayConfig::default()).await;
+        let write = async |agent: &str, line: &str| {
+            let request = Request::new("POST /write?db=metrics&consistency=all");
+            let request = request.header("User-Agent", agent).body(line.to_owned());
+            ask(gateway.addr(), &request).await.unwrap().status
+        };
+        let shell = "InfluxDBShell/1.8.10";
+        assert_eq!(write(shell, "m v=1 1").await, 204);
+
+        // The third copy arrives only when its packets are sent again.
+        cluster.isolate(NodeId(3));
+        let begun = Instant::now();
+        let rejoin = async {
+            sleep(Duration::from_millis(100)).await;
+            cluster.rejoin(NodeId(3));
+        };
+        let ((status, took), ()) =
+            tokio::join!(async { (write(shell, "m v=2 2").await, begun.elapsed()) }, rejoin);
+        assert!(status == 204 && took >= Duration::from_millis(100), "{status} after {took:?}");
+
+        cluster.isolate(NodeId(3));
+        assert_eq!(write(shell, "m v=3 3").await, 204, "the loss is not noticed yet");
+        wait_until("the loss is noticed", async || client.admin().connected_nodes().len() == 2)
+            .await;
+        assert_eq!(write("influxDB importer/1.8.10", "m v=4 4").await, 204);
+        assert_eq!(write("curl/8", "m v=5 5").await, 503);
+
+        cluster.isolate(NodeId(2));
+        assert_eq!(write(shell, "m v=6 6").await, 503);
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn a_refusal_says_whether_its_points_may_be_stored() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 3503).await;

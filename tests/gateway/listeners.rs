@@ -6,6 +6,7 @@
 
 mod formats;
 mod notices;
+mod outages;
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 

@@ -55,7 +55,12 @@ pub fn request<'a>(
         let _ = (route::endpoint(&method, path), access::is_browser(&method, &headers));
     }
     for dialect in [InfluxDialect::V1, InfluxDialect::V2] {
-        let _ = destination::of_lines(&GatewayConfig::default(), &parameters, dialect);
+        let _ = destination::of_lines(
+            &GatewayConfig::default(),
+            &parameters,
+            &HeaderMap::new(),
+            dialect,
+        );
     }
     let _ = body::check_encoding(&headers);
     access::fuzzing::shows_secret(&headers, &parameters)

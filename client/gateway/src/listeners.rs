@@ -128,6 +128,7 @@ impl ConfiguredListener {
                     database: database.clone(),
                     policy,
                     level: config.consistency,
+                    awaits_live_replicas: false,
                     convert_integers: matches!(format, ListenerFormat::Lines(_)),
                 };
                 all.push(Self { addrs: address.resolve()?, address, format, to });

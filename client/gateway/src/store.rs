@@ -71,6 +71,8 @@ pub(crate) struct WriteDestination {
     /// None for the default policy.
     pub(crate) policy: Option<String>,
     pub(crate) level: Level,
+    /// Whether a write that has reached its level also waits for the other replicas that are up.
+    pub(crate) awaits_live_replicas: bool,
     /// Whether a field accepts the integers that its type holds exactly, as it does for line
     /// protocol.
     pub(crate) convert_integers: bool,
@@ -98,6 +100,8 @@ pub(crate) struct BatchWriteOutcome {
     /// The row that caused the failure of [`ClusterStore::write_alone`], or else the row of its
     /// first reason.
     pub(crate) failed_row: Option<RowId>,
+    /// All rows that [`ClusterStore::write_alone`] has failed to write.
+    pub(crate) failed_rows: Vec<RowId>,
 }
 
 impl BatchWriteOutcome {
@@ -200,7 +204,8 @@ impl ClusterStore {
         deadline: Instant,
         written: &mut BatchWriteOutcome,
     ) -> Result<(), HttpRefusal> {
-        if is_small(batch, self.config.shared_points) && !has_mixed_fields(batch) {
+        let may_share = !to.awaits_live_replicas && is_small(batch, self.config.shared_points);
+        if may_share && !has_mixed_fields(batch) {
             let write = self.small_writes.begin(to);
             if write.is_lone {
                 return self
@@ -244,7 +249,14 @@ impl ClusterStore {
         let options = WriteOptions { version, ..to.options(time) };
         let outcome = self.client.write(&to.database, batch, &options).await;
         written.add(batch.rows(), &outcome);
+        if to.awaits_live_replicas {
+            // The points have their quorum, so a late replica must not make the request fail.
+            let receipt = outcome.as_ref().unwrap_or_else(|error| &error.receipt);
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            self.client.await_live_replicas(receipt, time_left / 2).await;
+        }
         let Err(error) = outcome else { return Ok(()) };
+        written.failed_rows = error.rows().collect();
 
         // Prefer a row that may still succeed, because such a row fails the whole request.
         let first = error.failed.iter().min_by_key(|failed| is_permanent(failed.code));
@@ -416,7 +428,13 @@ mod tests {
     fn to(database: &str, policy: Option<&str>) -> WriteDestination {
         let database = database.to_owned();
         let policy = policy.map(str::to_owned);
-        WriteDestination { database, policy, level: Level::Quorum, convert_integers: true }
+        WriteDestination {
+            database,
+            policy,
+            level: Level::Quorum,
+            awaits_live_replicas: false,
+            convert_integers: true,
+        }
     }
 
     #[test]

@@ -202,6 +202,16 @@ impl Client {
         write::converged(&self.core, receipt, timeout).await
     }
 
+    /// Waits until each owner that is up has answered for its copies of a write, or until `timeout`.
+    ///
+    /// # Cancel safety
+    /// Cancel safe. Cancelling the call only ends the wait.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn await_live_replicas(&self, receipt: &Receipt, timeout: Duration) {
+        let _ = tokio::time::timeout(timeout, write::live_replicas(&self.core, receipt)).await;
+    }
+
     /// Waits until the background work of earlier writes has ended. Returns false if that takes
     /// longer than `timeout`.
     ///

@@ -1,4 +1,4 @@
-//! Waits until every owner has every part of a write.
+//! Waits until every owner has every part of a write, or every owner that is up.
 //!
 //! Invariants: a copy counts as stored only on a node's evidence. Either the owner acknowledged it,
 //! or the holder of its hint reports the delivery. If the hint has moved to an unknown node, the
@@ -21,7 +21,7 @@ use crate::{
     admin::{Admin, DigestRange},
     concurrent::concurrently,
     config::deadline_in,
-    core::ClientCore,
+    core::{ClientCore, HealthRank},
     error::{Lacking, NotConverged},
     receipt::{PartReceipt, Receipt},
 };
@@ -81,6 +81,24 @@ pub(crate) async fn converged(
 
         left = still.into_iter().map(|(at, _)| left[at]).collect();
         sleep(backoff.step().min(deadline.saturating_duration_since(Instant::now()))).await;
+    }
+}
+
+/// Waits until no copy of a write is on its way to an owner that is up.
+pub(crate) async fn live_replicas(core: &ClientCore, receipt: &Receipt) {
+    let is_awaited = |part: &PartReceipt| {
+        part.copies.iter().enumerate().any(|(at, copy)| {
+            let progress = part.tracker.copy(at);
+            let is_replaced = progress.marked.is_some() || !progress.hints.is_empty();
+            let is_under_way =
+                !(progress.held || progress.refused || progress.ended || is_replaced);
+            is_under_way && core.rank(copy.owner) < HealthRank::Stalled
+        })
+    };
+
+    let mut backoff = Backoff::new(Duration::from_millis(1), FIRST_PAUSE);
+    while receipt.parts.iter().any(is_awaited) {
+        sleep(backoff.step()).await;
     }
 }
 

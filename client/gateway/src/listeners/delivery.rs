@@ -2,11 +2,13 @@
 //!
 //! Invariants: one batch is written at a time, so the later of two equal points wins. A point that
 //! the cluster refuses affects no other point, although many senders share a batch. The senders
-//! never retry, so a failed batch is retried here. Data that reaches a listener is either stored,
-//! or counted as lost and reported to the nodes, even if the kernel drops it or the gateway stops.
+//! never retry, so points that fail temporarily begin the next batch. Data that reaches a listener
+//! is either stored, or counted as lost and reported to the nodes, even if the kernel drops it or
+//! the gateway stops.
 
 use std::{
-    mem::{replace, take},
+    collections::HashSet,
+    mem::replace,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -15,7 +17,7 @@ use std::{
 use hyper::StatusCode;
 use quorate_client::{Batch, Point, error::RowId};
 use quorate_protocol::{point::Value, shell};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -37,9 +39,7 @@ const BATCHING_DELAY: Duration = Duration::from_secs(1);
 /// A batch ends at either of these sizes, or when it has too many columns.
 const BATCH_POINTS: usize = 5_000;
 const BATCH_BYTES: usize = 1 << 20;
-/// How long a batch is retried, which outlasts an election or the restart of a node, and the pause
-/// between attempts.
-const RETRY_FOR: Duration = Duration::from_secs(30);
+/// The pause after a temporary failure.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// The task that empties the queue of one listener into the cluster.
@@ -88,27 +88,32 @@ impl ListenerDelivery {
     ) {
         // Each of Graphite's names may be a column in a measurement of its own.
         let max_columns = BatchLimits::within(&self.shared.memory_budget).points;
+        let mut pending = PendingBatch::default();
 
-        while let Some(first) = chunks.receiver.recv().await {
-            let mut pending = PendingBatch::default();
-            let mut next = Some(first);
+        loop {
+            // Points that have failed do not wait for a sender.
+            let has_failed_points = pending.points > 0;
+            let mut next = if has_failed_points {
+                timeout(BATCHING_DELAY, chunks.receiver.recv()).await.ok().flatten()
+            } else {
+                let Some(first) = chunks.receiver.recv().await else { return };
+                Some(first)
+            };
+
             let due = Instant::now() + BATCHING_DELAY;
             while let Some(chunk) = next {
                 let points = self.parse(&chunk);
-                let count = pending.points + points.len();
-                let (_, count) = unwritten.insert((chunk.sender, count));
+                *unwritten = Some((chunk.sender, pending.points + points.len()));
                 for point in points {
                     pending.push(&point, chunk.sender);
-                    if pending.is_full(max_columns) {
-                        self.write(&pending, chunks).await;
-                        *count -= take(&mut pending).points;
+                    while pending.is_full(max_columns) {
+                        self.write(&mut pending, chunks, unwritten).await;
                     }
                 }
                 drop(chunk);
                 next = timeout_at(due, chunks.receiver.recv()).await.ok().flatten();
             }
-            self.write(&pending, chunks).await;
-            *unwritten = None;
+            self.write(&mut pending, chunks, unwritten).await;
         }
     }
 
@@ -123,40 +128,51 @@ impl ListenerDelivery {
         points
     }
 
-    /// Writes one batch, retries temporary failures, and counts the points that are lost in the
-    /// end.
-    async fn write(&self, pending: &PendingBatch, chunks: &InputQueueReceiver) {
-        let batch = &pending.batch;
+    /// Makes one attempt to write a batch. Only the points that may still succeed stay in it, and
+    /// the others are counted as stored or lost.
+    async fn write(
+        &self,
+        pending: &mut PendingBatch,
+        chunks: &InputQueueReceiver,
+        unwritten: &mut Option<(IpAddr, usize)>,
+    ) {
         let Some((_, of_oldest)) = pending.oldest else { return };
-        let _share = reserve(&self.shared.memory_budget, store::memory(batch)).await;
-        let give_up = Instant::now() + RETRY_FOR;
+        let points = pending.points;
+        let share = reserve(&self.shared.memory_budget, store::memory(&pending.batch)).await;
+        let mut written = BatchWriteOutcome::default();
+        let failure = self.attempt(&pending.batch, &mut written).await.err();
 
-        loop {
-            let mut written = BatchWriteOutcome::default();
-            let failure = self.attempt(batch, &mut written).await.err();
-            let is_temporary =
-                failure.as_ref().is_some_and(|refusal| refusal.retry_after().is_some());
-            // Retries for shards that are down must not block the points for shards that are up.
-            let blocks_queue = written.stored > 0 && chunks.is_crowded();
-            if is_temporary && !blocks_queue && Instant::now() < give_up {
-                sleep(RETRY_PAUSE).await;
-                continue;
+        self.shared.senders.count(None, written.stored);
+        // Find a sender to name in the report. If no single row has failed, then points have
+        // expired or the whole batch has failed, and the oldest point is affected either way.
+        let sender = written.failed_row.and_then(|row| pending.sender_of(row)).unwrap_or(of_oldest);
+        self.count_rejected(&written.rejected, sender);
+
+        // Points for shards that are down must not block the points for shards that are up.
+        pending.has_stored_some |= written.stored > 0;
+        let blocks_queue = pending.has_stored_some && chunks.is_crowded();
+        let is_temporary = failure.as_ref().is_some_and(|refusal| refusal.retry_after().is_some());
+        let left = points.saturating_sub(written.stored + written.rejected.points);
+        if is_temporary && !blocks_queue {
+            if left < points {
+                pending.keep(written.failed_rows);
             }
-
-            self.shared.senders.count(None, written.stored);
-            // Find a sender to name in the report. If no single row has failed, then points have
-            // expired or the whole batch has failed, and the oldest point is affected either way.
-            let sender =
-                written.failed_row.and_then(|row| pending.sender_of(row)).unwrap_or(of_oldest);
-            self.count_rejected(&written.rejected, sender);
-
+        } else {
+            *pending = PendingBatch::default();
             if let Some(failure) = failure {
-                let left = batch.rows().saturating_sub(written.stored + written.rejected.points);
                 let loss =
                     if is_temporary { ListenerLossKind::Busy } else { ListenerLossKind::Refused };
                 self.losses.count(loss, left as u64, sender, &self.explain(&failure));
             }
-            return;
+        }
+        drop(share);
+
+        if let Some((_, count)) = unwritten {
+            *count -= points - pending.points;
+        }
+        unwritten.take_if(|(_, count)| *count == 0);
+        if pending.points > 0 {
+            sleep(RETRY_PAUSE).await;
         }
     }
 
@@ -214,6 +230,8 @@ struct PendingBatch {
     /// The number of columns of each measurement, and their sum.
     columns: (Vec<usize>, usize),
     bytes: usize,
+    /// Whether points were stored beside those that have failed, so that only some shards are down.
+    has_stored_some: bool,
 }
 
 impl PendingBatch {
@@ -230,6 +248,23 @@ impl PendingBatch {
         let fields = point.fields().iter().map(|(name, value)| name.len() + text(value));
         self.bytes += point.key().len() + fields.sum::<usize>();
         self.points += 1;
+    }
+
+    /// Removes all points but these, which keep their order.
+    fn keep(&mut self, rows: Vec<RowId>) {
+        let rows: HashSet<RowId> = rows.into_iter().collect();
+        let all = replace(self, Self { has_stored_some: self.has_stored_some, ..Self::default() });
+
+        let mut next_rows = vec![0; all.batch.measurements().len()];
+        for (at, sender) in all.senders {
+            let row = RowId { measurement: at as u32, row: next_rows[at] };
+            next_rows[at] += 1;
+            if rows.contains(&row)
+                && let Some(point) = all.batch.point(at, row.row)
+            {
+                self.push(&point, sender);
+            }
+        }
     }
 
     fn sender_of(&self, row: RowId) -> Option<IpAddr> {

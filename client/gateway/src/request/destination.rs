@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use hyper::HeaderMap;
+use hyper::{HeaderMap, header::USER_AGENT};
 use quorate_client::{Level, admin::Access};
 
 use crate::{
@@ -20,14 +20,24 @@ use crate::{
 };
 
 const DATABASE_HEADER: &str = "x-quorate-database";
+/// The beginnings of the `User-Agent` of InfluxDB's shell and of `influx -import`.
+const SHELL_AGENTS: [&[u8]; 2] = [b"InfluxDBShell/", b"influxDB importer/"];
 
 /// The destination of lines.
 pub(crate) fn of_lines(
     config: &GatewayConfig,
     parameters: &RequestParameters,
+    headers: &HeaderMap,
     dialect: InfluxDialect,
 ) -> Result<WriteDestination, HttpRefusal> {
     let level = level(config.consistency, parameters)?;
+
+    // The shell asks for `all` unless its user chooses, and would fail whenever a node is down.
+    let agent = headers.get(USER_AGENT).map_or(&[][..], |agent| agent.as_bytes());
+    let awaits_live_replicas = level == Level::All
+        && parameters.get("consistency").is_some()
+        && SHELL_AGENTS.iter().any(|shell| agent.starts_with(shell));
+
     let (database, policy) = match (dialect, parameters.get("bucket")) {
         (InfluxDialect::V2, None) => {
             let text =
@@ -55,7 +65,8 @@ pub(crate) fn of_lines(
     Ok(WriteDestination {
         database: database.to_owned(),
         policy: policy.map(str::to_owned),
-        level,
+        level: if awaits_live_replicas { Level::Quorum } else { level },
+        awaits_live_replicas,
         convert_integers: true,
     })
 }
@@ -82,7 +93,13 @@ pub(crate) fn of_metrics(
         )));
     };
     let policy = parameters.get("rp").map(str::to_owned);
-    Ok(WriteDestination { database: database.into_owned(), policy, level, convert_integers: false })
+    Ok(WriteDestination {
+        database: database.into_owned(),
+        policy,
+        level,
+        awaits_live_replicas: false,
+        convert_integers: false,
+    })
 }
 
 fn database_of_metrics<'a>(

@@ -60,6 +60,7 @@ mod tests {
             database: database.to_owned(),
             policy: None,
             level: Level::Quorum,
+            awaits_live_replicas: false,
             convert_integers: true,
         });
         let writes = SmallWrites::default();

@@ -50,7 +50,7 @@ pub(crate) async fn write(
     dialect: InfluxDialect,
 ) -> Result<HttpAnswer, HttpRefusal> {
     let deadline = request.deadline;
-    let to = destination::of_lines(&shared.config, &request.parameters, dialect)?;
+    let to = destination::of_lines(&shared.config, &request.parameters, &request.headers, dialect)?;
     request.caller.may_write(&to.database)?;
     let precision = precision(&request.parameters, dialect)?;
     let allows_partial = dialect != InfluxDialect::V3 || accepts_partial(&request.parameters)?;

@@ -15,6 +15,7 @@ pub fn remote_read(body: &[u8]) -> bool {
         database: "db".to_owned(),
         policy: None,
         level: Level::Quorum,
+        awaits_live_replicas: false,
         convert_integers: false,
     };
     let held = Governor::new(Limits::default()).budget().hold();

@@ -81,6 +81,7 @@ fn open(
         database: "db".to_owned(),
         policy: None,
         level: Level::Quorum,
+        awaits_live_replicas: false,
         convert_integers: false,
     };
     let held = governor.budget().hold();
