@@ -205,6 +205,7 @@ mod reads {
     mod aggregates;
     mod changing_cluster;
     mod cut_off_node;
+    mod expiring_groups;
     mod lists;
     mod many_shards;
     mod nearest_owners;

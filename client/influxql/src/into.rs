@@ -47,8 +47,6 @@ pub(crate) struct IntoBatchWriter {
     full_batch_bytes: usize,
     /// The size of the batch when it was last measured. Its growth since then is estimated.
     measured_bytes: usize,
-    /// The number of rows that were added to all batches so far.
-    written: usize,
 }
 
 impl IntoBatchWriter {
@@ -62,7 +60,6 @@ impl IntoBatchWriter {
             bytes: 0,
             full_batch_bytes: batch_bytes,
             measured_bytes: 0,
-            written: 0,
         }
     }
 
@@ -81,7 +78,7 @@ impl IntoBatchWriter {
         chunk: &Chunk,
     ) -> Result<Option<Batch>, Error> {
         let name = self.measurement.as_ref().map_or(&origin.measurement[..], String::as_bytes);
-        self.written += add(&mut self.batch, name, &origin.tags, chunk).map_err(|cause| {
+        add(&mut self.batch, name, &origin.tags, chunk).map_err(|cause| {
             let name = String::from_utf8_lossy(name);
             Error::statement(format!("INTO cannot write to the measurement {name:?}: {cause}"))
         })?;
@@ -106,38 +103,49 @@ impl IntoBatchWriter {
         Ok(is_full.then(|| std::mem::replace(&mut self.batch, Batch::new())))
     }
 
-    /// Returns the last batch, which may be empty, and the reply to send once that batch has been
-    /// written.
+    /// Returns the last batch, which may be empty.
     #[must_use]
-    pub(crate) fn finish(self) -> (Batch, Chunk) {
-        let series = Series {
-            name: Some("result".to_owned()),
-            columns: ["time", "written"].map(str::to_owned).into(),
-            ..Series::default()
-        };
-        let mut written = Column::new(FieldType::Integer);
-        written.push(Some(Value::Integer(self.written as i64)));
-        let series = Arc::new(series);
-        let columns = vec![written];
-        (
-            self.batch,
-            Chunk { series, continues: false, times: Some(vec![0]), columns, ..Chunk::default() },
-        )
+    pub(crate) fn finish(self) -> Batch {
+        self.batch
     }
 }
 
-/// Adds the rows that have a value, and returns their number.
+/// The reply of a statement that has written this many rows.
+pub(crate) fn reply(rows: usize) -> Chunk {
+    let series = Series {
+        name: Some("result".to_owned()),
+        columns: ["time", "written"].map(str::to_owned).into(),
+        ..Series::default()
+    };
+    let mut written = Column::new(FieldType::Integer);
+    written.push(Some(Value::Integer(rows as i64)));
+
+    let series = Arc::new(series);
+    let columns = vec![written];
+    Chunk { series, continues: false, times: Some(vec![0]), columns, ..Chunk::default() }
+}
+
+/// Copies the points of a batch whose times pass a test.
+pub(crate) fn filter_times(batch: &Batch, is_kept: impl Fn(i64) -> bool) -> Batch {
+    let mut kept = Batch::new();
+    for point in batch.points().filter(|point| is_kept(point.time())) {
+        kept.push(&point);
+    }
+    kept
+}
+
+/// Adds the rows that have a value.
 fn add(
     batch: &mut Batch,
     measurement: &[u8],
     tags: &[(String, Bytes)],
     chunk: &Chunk,
-) -> Result<usize, PointError> {
+) -> Result<(), PointError> {
     // A column of only nulls must not become a field, because its type is arbitrary.
     let named = chunk.series.columns.iter().skip(1).zip(&chunk.columns);
     let named: Vec<_> = named.filter(|(_, column)| column.present.any()).collect();
     if named.is_empty() {
-        return Ok(0);
+        return Ok(());
     }
 
     let target = batch.measurement(measurement)?;
@@ -149,7 +157,6 @@ fn add(
         fields.push((target.column(name.as_bytes(), column.kind())?, column));
     }
 
-    let before = target.len();
     for (index, time) in chunk.times.iter().flatten().enumerate() {
         let values =
             fields.iter().filter_map(|(field, column)| Some((*field, column.value(index)?)));
@@ -162,7 +169,7 @@ fn add(
             values.try_for_each(|(field, value)| target.set(row, field, value))?;
         }
     }
-    Ok(target.len() - before)
+    Ok(())
 }
 
 #[cfg(test)]
@@ -201,11 +208,10 @@ mod tests {
         for (target, name) in [(None, "cpu"), (Some("copy".to_owned()), "copy")] {
             let mut writer = IntoBatchWriter::new(target, BATCH_BYTES);
             assert!(writer.push(&cpu(), &chunk).unwrap().is_none());
-            let (batch, reply) = writer.finish();
+            let batch = writer.finish();
             let expected =
                 ["x=1i,y=0.5 1", "y=2.5 3"].map(|end| format!(r"{name},host=a\ b {end}"));
             assert_eq!(lines(&batch), expected);
-            assert_eq!(reply.columns[0].value(0), Some(Value::Integer(2)));
         }
     }
 
@@ -222,7 +228,7 @@ mod tests {
             }
         }
         assert!(rows > 0);
-        assert_eq!(rows + writer.finish().0.rows(), 200_000);
+        assert_eq!(rows + writer.finish().rows(), 200_000);
     }
 
     #[test]

@@ -37,6 +37,7 @@ mod inline;
 mod input;
 mod kinds;
 pub(crate) mod lookups;
+mod lost_groups;
 mod lower;
 mod missing_tags;
 mod missing_values;

@@ -6,7 +6,7 @@
 
 mod cluster;
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream::BoxStream};
@@ -15,7 +15,7 @@ use quorate_client::{
     read::{Reduced, Rows, SeriesWindows},
 };
 use quorate_protocol::{
-    map::{ClusterMap, Database, Group, Policy},
+    map::{ClusterMap, Database, DeleteReason, Group, Policy},
     select::{Grid, Grouping, Listed},
 };
 
@@ -146,6 +146,26 @@ pub(crate) fn shard_groups<'m>(map: &'m ClusterMap, query: &Query) -> &'m [Arc<G
     let groups = found.map_or(&[][..], |policy| &policy.groups);
     let groups = &groups[..groups.partition_point(|group| group.start < query.to)];
     &groups[groups.partition_point(|group| group.end <= query.from)..]
+}
+
+/// The time ranges of a policy's shard groups that were deleted with their points between the maps
+/// `before` and `now`.
+pub(crate) fn lost_groups(
+    before: &ClusterMap,
+    now: &ClusterMap,
+    database_name: &str,
+    policy_name: Option<&str>,
+) -> Vec<Range<i64>> {
+    let found = database(before, Some(database_name)).and_then(|found| policy(found, policy_name));
+    let Some(old) = found.ok().filter(|_| before.index != now.index) else { return Vec::new() };
+    let Some(new) = now.policies().find(|policy| policy.id == old.id) else { return Vec::new() };
+
+    let is_lost = |group: &&Arc<Group>| {
+        let mut tombstones = new.deleted.iter().filter(|tombstone| tombstone.group == group.id);
+        new.group_at(group.start).is_none_or(|live| live.id != group.id)
+            && tombstones.all(|tombstone| tombstone.reason != DeleteReason::Emptied)
+    };
+    old.groups.iter().filter(is_lost).map(|group| group.start..group.end).collect()
 }
 
 /// Reads rows if the query has a pick or there is no grid, and otherwise windows. Each item comes

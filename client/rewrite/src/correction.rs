@@ -287,7 +287,11 @@ impl Mend<'_> {
                 return Ok((written, removed));
             };
 
+            // Groups may have expired while the chunk was computed.
             let map = self.client.map();
+            let unexpired_from = query.first_unexpired(&map, plan.compared_at);
+            correction.unexpired_from = correction.unexpired_from.max(unexpired_from);
+
             let failure = chunk.outcome.failures.into_values().next().map(KeptResultReason::Failed);
             let mut values = ResultValues::default();
             let mut deferred = ResultValues::default();

@@ -9,7 +9,8 @@
 //! Invariants: the required number of owners has answered for every series, or the read fails. If
 //! an owner fails or stalls, another owner continues after the last delivered series. At the levels
 //! quorum and all, the paired answers come from the same epoch of the shard, and from owners that
-//! know the same deletions. A read that is under way follows its shard to new owners.
+//! know the same deletions. A read that is under way follows its shard to new owners, and ends
+//! early if the shard's group is deleted, for example by retention.
 
 pub(super) mod budget;
 mod failure;
@@ -106,7 +107,11 @@ impl<R: PagedRequest> QuorumReader<R> {
             // The futures of the rare steps are boxed, because this function's future is created
             // for every series and must stay small.
             if !self.choose() && !self.follow_move() && !Box::pin(self.choose_or_wait()).await {
-                return Err(self.too_few_owners(last));
+                return if self.ends_with_group() {
+                    Ok(None)
+                } else {
+                    Err(self.too_few_owners(last))
+                };
             }
 
             let (source, why) = match self.fill().await.and_then(|()| self.take(combine)) {
@@ -122,10 +127,25 @@ impl<R: PagedRequest> QuorumReader<R> {
             let is_outdated =
                 matches!(why.code, Code::StaleEpoch | Code::NotOwner | Code::ShardGone);
             if !is_outdated || !Box::pin(self.restart_with_newer_map(why.index)).await {
+                // The owner is not to blame for a deleted group, whatever its error was.
+                if self.ends_with_group() {
+                    return Ok(None);
+                }
                 self.abandon_replica(source, &why);
                 last = why.after(&last);
             }
         }
+    }
+
+    /// Ends the read if the shard's group is gone, and returns whether it did.
+    fn ends_with_group(&mut self) -> bool {
+        let is_gone = self.shard.has_lost_its_group();
+        if is_gone {
+            self.sources.clear();
+            self.untried_replicas.clear();
+            self.retries = OwnerRetries::default();
+        }
+        is_gone
     }
 
     /// The error of a read that has run out of owners. `last` is the latest failure.

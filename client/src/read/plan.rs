@@ -8,8 +8,8 @@ use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
     consistency::Level,
-    id::{Epoch, MetaIndex, NodeId, ShardId},
-    map::{ClusterMap, Group, Node, Policy},
+    id::{Epoch, MetaIndex, NodeId, PolicyId, ShardId},
+    map::{ClusterMap, DeleteReason, Group, Node, Policy, Tombstone},
 };
 
 use super::{owners::budget::PageBudget, query::Query, run::ReadContext};
@@ -27,6 +27,8 @@ pub(super) struct ShardReadPlan {
     /// The read that this shard belongs to, once the read has started.
     pub(super) read_context: ReadContext,
     pub(super) id: ShardId,
+    /// The shard's policy, if the read may go on without the shard once its group is deleted.
+    pub(super) policy: Option<PolicyId>,
     /// The index of the map that names these owners.
     pub(super) index: MetaIndex,
     pub(super) owners: Vec<NodeId>,
@@ -54,6 +56,23 @@ impl ShardReadPlan {
     /// The number of owners that must answer for this shard.
     pub(super) fn required(&self) -> usize {
         if self.has_equal_copies { 1 } else { self.level.required(self.owners.len()) }
+    }
+
+    /// Whether the shard's group has expired or was deleted since the read was planned, while its
+    /// policy still exists.
+    pub(super) fn has_lost_its_group(&self) -> bool {
+        let map = self.core.topology.map();
+        let Some(policy) = map.policies().find(|policy| Some(policy.id) == self.policy) else {
+            return false;
+        };
+
+        // A map keeps only the latest tombstones. Groups expire in the order of their times, so the
+        // tombstone of a later group stands for this one too.
+        let covers = |tombstone: &Tombstone| {
+            tombstone.shards.contains(&self.id)
+                || (tombstone.reason == DeleteReason::Expired && tombstone.end > self.group_start)
+        };
+        policy.deleted.iter().any(covers) && map.shard(self.id).is_none()
     }
 
     /// The owners that would have to answer if `node` did not.
@@ -91,7 +110,8 @@ pub(super) fn plan(
 ) -> Result<Vec<ShardReadPlan>, Error> {
     let map = core.topology.map();
     let now = core.env.clock.wall_ns().cast_signed();
-    let shards = groups(policy(&map, query)?, query)
+    let policy = policy(&map, query)?;
+    let shards = groups(policy, query)
         .flat_map(|group| group.shards.iter().map(|shard| (shard, &**group)))
         .filter(|(shard, _)| query.node.is_none_or(|node| shard.owners.contains(&node)));
 
@@ -105,6 +125,7 @@ pub(super) fn plan(
         budget: budget.clone(),
         read_context: ReadContext::default(),
         id: shard.id,
+        policy: Some(policy.id),
         index: map.index,
         owners: query.node.map_or_else(|| shard.owners.clone(), |node| vec![node]),
         order: order.clone(),

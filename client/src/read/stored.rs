@@ -76,6 +76,8 @@ impl StoredRows {
             budget,
             read_context: read_context.clone(),
             id,
+            // The caller copies this shard, and must not take a part of it for the whole.
+            policy: None,
             index: map.index,
             owners,
             order: ReadOrder::new(core, &map),

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use quorate_client::Batch;
 use quorate_protocol::{
     id::PolicyId,
     map::{ClusterMap, Measurement},
@@ -24,7 +25,9 @@ use crate::{
     ast::{Expr, Input, Select, Target},
     column::Column,
     error::{Error, Limit},
-    into::{BATCH_BYTES, IntoBatchWriter, OriginSeries, collisions::CollisionCheck},
+    into::{
+        BATCH_BYTES, IntoBatchWriter, OriginSeries, collisions::CollisionCheck, filter_times, reply,
+    },
     plan::{FieldTypesByName, PlannerLookups, SelectPlan},
     result::{Chunk, Series},
     source,
@@ -37,6 +40,9 @@ const ROW_BYTES: usize = 16;
 /// A batch needs this many times its size while its buffers double, and while the client sorts and
 /// encodes it.
 const BATCH_MEMORY_FACTOR: usize = 4;
+
+const LOST_GROUP_MESSAGE: &str = "INTO has left out the windows that lost points during the read, \
+                                  because a shard group of the source expired or was deleted";
 
 /// Runs the statement and writes its rows. Returns the reply with the number of written rows.
 pub(super) async fn write(
@@ -101,6 +107,28 @@ pub(super) async fn write(
     let merged_sources = if target.measurement.is_some() { shared.measurements().len() } else { 1 };
     let mut collisions = CollisionCheck::new(merged_sources, execution.budget.most_bytes() / 4);
 
+    let store = async |mut batch: Batch| {
+        // A continuous query leaves out such rows itself, because its runs share their reads.
+        let spoilt = if select.is_continuous {
+            Vec::new()
+        } else {
+            shared.spoilt_times(&map, &execution.source.map())?
+        };
+        if !spoilt.is_empty() {
+            let rows = batch.rows();
+            batch = filter_times(&batch, |time| !spoilt.iter().any(|times| times.contains(&time)));
+            if batch.rows() < rows {
+                execution.messages.put(LOST_GROUP_MESSAGE.to_owned());
+            }
+        }
+        if batch.is_empty() {
+            return Ok(());
+        }
+
+        let written = execution.source.write(&database.name, &policy.name, context.level, &batch);
+        counter.count(batch.rows(), written).await
+    };
+
     // Copies one measurement. The outer error is a failed read, and the inner one a failed or
     // refused write.
     let mut copy = async |mut answer: AnswerProducer| {
@@ -142,12 +170,10 @@ pub(super) async fn write(
                     let (origin, chunk) = row_with_tags(&origin, &chunk, row, tags);
                     writer.push(&origin, &chunk)?
                 };
-                if let Some(batch) = full {
-                    let written =
-                        execution.source.write(&database.name, &policy.name, context.level, &batch);
-                    if let Err(error) = counter.count(batch.rows(), written).await {
-                        return Ok(Err(error));
-                    }
+                if let Some(batch) = full
+                    && let Err(error) = store(batch).await
+                {
+                    return Ok(Err(error));
                 }
                 execution.budget.pause().await;
             }
@@ -181,12 +207,9 @@ pub(super) async fn write(
         }
     }
 
-    let (batch, reply) = writer.finish();
-    if !batch.is_empty() {
-        let written = execution.source.write(&database.name, &policy.name, context.level, &batch);
-        counter.count(batch.rows(), written).await?;
-    }
-    Ok(reply)
+    store(writer.finish()).await?;
+    let written = counter.lock().rows;
+    Ok(reply(written))
 }
 
 /// Whether a statement or one of its subqueries reads a measurement of the target. `policy` is the

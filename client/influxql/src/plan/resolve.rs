@@ -63,6 +63,8 @@ pub(crate) struct SelectPlan {
     pub(super) outputs: SelectOutputs,
     /// The statement's own range, without that of the statement around it.
     pub(super) times: Range<i64>,
+    /// Every time that the statement may read.
+    pub(super) reach: Range<i64>,
     /// The conjuncts of `WHERE` that do not test time.
     pub(super) conditions: Vec<Arc<WhereConjunct>>,
     pub(super) windows: Option<GroupByWindows>,
@@ -283,6 +285,7 @@ impl SelectPlan {
             zone,
             outputs,
             times,
+            reach: inherited.reach.clone(),
             conditions: resolved,
             windows,
             fill: select.fill,

@@ -6,7 +6,7 @@
 //! of the run's reads. So the check knows of every loss of source points, such as a deletion, that
 //! has affected the results.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -20,7 +20,8 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{
     batch::MeasurementBuilder,
     hlc::MAX_CLOCK_SKEW_NS,
-    id::{MetaIndex, Version},
+    id::Version,
+    map::ClusterMap,
     point::key::SeriesName,
     select::{Grid, Grouping, Listed},
 };
@@ -36,6 +37,7 @@ use crate::{
         stored::{ResultCells, ResultsToWrite, TargetComparison},
     },
     error::Error,
+    into::filter_times,
     source::{self, Items, Source, forward},
 };
 
@@ -60,8 +62,8 @@ pub(super) enum UncheckedResults<'a> {
 pub(super) struct ContinuousRunSource {
     pub(super) pass: Arc<ComputePass>,
     pub(super) run: Run,
-    /// The index of the cluster map when the run began.
-    pub(super) index: MetaIndex,
+    /// The cluster map when the run began.
+    pub(super) first_map: Arc<ClusterMap>,
     /// The write version that the run took when it began.
     pub(super) version: Version,
     /// The time before which the run reads no points, if its look-back for `fill(previous, 30d)`
@@ -83,11 +85,32 @@ impl ContinuousRunSource {
         let recorded = computer.deletions(query, &map).await?;
         let deleted = recorded.get(&query.target.0).map(|set| set.version());
         let version = pass.executor.version_above(deleted.unwrap_or_default())?;
-        Ok(Self { pass: Arc::clone(pass), run: run.clone(), index: map.index, version, floor })
+        Ok(Self { pass: Arc::clone(pass), run: run.clone(), first_map: map, version, floor })
     }
 
     fn client(&self) -> &Client {
         &self.pass.executor.computer.client
+    }
+
+    /// The windows whose source has lost a shard group since the run began. The run may have read
+    /// only a part of that group.
+    ///
+    /// # Errors
+    /// If windows depend on each other. The run is then repeated, because a look-back can lead from
+    /// the oldest group to the newest window, which must still get its result.
+    fn spoilt_windows(&self, map: &ClusterMap) -> Result<Vec<Range<i64>>, Error> {
+        let ComputePass { executor, kept, .. } = &*self.pass;
+        let schedule = &executor.query.schedule;
+        let lost = executor.query.sources().flat_map(|(database, policy)| {
+            source::lost_groups(&self.first_map, map, database, Some(policy))
+        });
+
+        let mut spoilt: Vec<_> = lost.map(|times| schedule.affected(times)).collect();
+        spoilt.retain(|windows| windows.start < kept.end && kept.start < windows.end);
+        if !spoilt.is_empty() && !schedule.has_independent_windows() {
+            return Err(Error::Interrupted);
+        }
+        Ok(spoilt)
     }
 
     /// Checks results against the write rule, and writes those that it allows.
@@ -113,7 +136,7 @@ impl ContinuousRunSource {
             purpose: *purpose,
             ignores_drops,
             times: kept.clone(),
-            begun: self.index,
+            begun: self.first_map.index,
             present: executor.present(now),
         };
         let losses = WindowLosses::of(query, &history, &map, &recorded, scope);
@@ -134,29 +157,34 @@ impl ContinuousRunSource {
         let must_compare = (may_lose && query.schedule.overlaps_earlier_runs())
             || (kept.start < executor.defined && history.restores().next().is_some());
 
+        let spoilt = self.spoilt_windows(&map)?;
+        let is_whole = |time: i64| !spoilt.iter().any(|windows| windows.contains(&time));
+
         // Fast path: an on-time run with a complete source writes without reading the target.
         if let UncheckedResults::Batch(batch) = results
             && matches!(purpose, Purpose::Punctual(open) if !must_compare && !losses.concern_source(open))
         {
             let writable = self.pass.writable_times(&self.run, kept);
-            if batch.rows_iter().all(|(.., time)| writable.contains(&time)) {
+            let is_kept = |time: i64| writable.contains(&time) && is_whole(time);
+            if batch.rows_iter().all(|(.., time)| is_kept(time)) {
                 return self.send(level, batch, self.version).await.map(drop);
             }
-            let mut inside = Batch::new();
-            for point in batch.points().filter(|point| writable.contains(&point.time())) {
-                inside.push(&point);
-            }
+            let inside = filter_times(batch, is_kept);
             return self.send(level, &inside, self.version).await.map(drop);
         }
 
         let budget = computer.engine.governor().budget();
-        let (_held, all) = match results {
+        let (_held, mut all) = match results {
             UncheckedResults::Batch(batch) => (
                 budget.reserve(COMPARISON_MEMORY_FACTOR * batch.approximate_bytes()).await?,
                 self.pass.unchecked_results(batch, &self.run, kept)?,
             ),
             UncheckedResults::Gathered(all) => (budget.hold(), all),
         };
+        all.retain(|_, cells| {
+            cells.retain(|(time, _), _| is_whole(*time));
+            !cells.is_empty()
+        });
 
         let reads_itself = executor.relations.locked().reads_itself;
         // Estimate the lowest version that an earlier execution of this run can have used. Versions
