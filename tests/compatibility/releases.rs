@@ -12,7 +12,8 @@
 //! field with another type in each policy. Those of 5bd61798 and b73c4803 have the same contents,
 //! with all their shards in format 2. That of ed3c11fa adds a saved rewrite, that of 8443fb9b the
 //! place at which each directory has served, and that of 29020aae a database and a password that
-//! were imported from InfluxDB's files. Those of 1c35bcdb and 83b8b550 have the same contents.
+//! were imported from InfluxDB's files. Those of 1c35bcdb, 83b8b550 and ce0c6ac5 have the same
+//! contents.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -325,5 +326,13 @@ fn the_data_of_1c35bcdb_opens_whole_and_its_rewrite_is_undone() {
 fn the_data_of_83b8b550_opens_whole_and_its_rewrite_is_undone() {
     real_within(std::time::Duration::from_secs(300), async {
         check_with_import(&reopen("83b8b550").await).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_data_of_ce0c6ac5_opens_whole_and_its_rewrite_is_undone() {
+    real_within(std::time::Duration::from_secs(300), async {
+        check_with_import(&reopen("ce0c6ac5").await).await;
     });
 }

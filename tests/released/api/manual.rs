@@ -181,6 +181,36 @@ fn latest_spikes() -> Result<Query, QueryError> {
 
 mod docs_using_client_reading_md_3 {
 fn main() {
+use quorate_client::{Client, Query, read::Row};
+
+async fn latest_readings(client: &Client, customer: &str) -> Result<(), Box<dyn std::error::Error>> {
+    let query = Query::builder("fleet").measurement("meter").tag("customer", customer);
+    let mut rows = client.query_as::<Row>(query.newest_first().limit_per_series(1).build()?).await?;
+    while let Some(row) = rows.next().await {
+        let row = row?;
+        println!("{:?} at {}: {}", row.tag("device"), row.time(), row.get::<f64>("wh")?);
+    }
+    Ok(())
+}
+}
+}
+
+mod docs_using_client_reading_md_4 {
+fn main() {
+use futures_util::TryStreamExt;
+use quorate_client::{Client, Error, Query, read::Row};
+
+/// The next page, newest first. `cursor` is the time of the last row of the page before.
+async fn page(client: &Client, device: &str, cursor: Option<i64>) -> Result<Vec<Row>, Error> {
+    let query = Query::builder("fleet").measurement("meter").tag("device", device);
+    let query = query.range(..cursor.unwrap_or(i64::MAX)).newest_first().limit(1_000).build()?;
+    client.query_as(query).await?.try_collect().await
+}
+}
+}
+
+mod docs_using_client_reading_md_5 {
+fn main() {
 use quorate_client::{Client, Error, subscribe::Event};
 
 async fn follow(client: &Client) -> Result<(), Error> {
@@ -378,6 +408,32 @@ mod docs_using_client_md_4 {
 fn main() {
 let provider = quorate_client::rustls::crypto::aws_lc_rs::default_provider();
 provider.install_default().expect("no provider is installed yet");
+}
+}
+
+mod certs_readme_md_1 {
+use std::path::Path;
+
+use quorate_certs::{Authority, Config, Credentials, Existing, Role, Roles, UnixTime};
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let dir = Path::new("pki");
+    let now = UnixTime::now();
+
+    // Writes pki/ca.crt and pki/ca.key. Later runs call `Authority::open` instead.
+    let authority = Authority::create(dir, "production", Config::default(), now, Existing::Refuse)?;
+
+    // Each holder gets a directory with its key, its certificate and the CA's certificate.
+    let node = authority.issue_node(dir, "n1", &[], now, Existing::Refuse)?;
+    println!("start the node with --certs {}", node.display());
+
+    let roles = Roles::from([Role::Read, Role::Write]);
+    let app = authority.issue_client(dir, "app", roles, now, Existing::Refuse)?;
+
+    // The client's builder takes these with `credentials`.
+    let credentials = Credentials::load(&app, now)?;
+    println!("{} can connect", credentials.identity());
+    Ok(())
 }
 }
 
