@@ -88,6 +88,20 @@ fn the_subcommand_version_prints_the_same_as_the_flag() {
 }
 
 #[test]
+fn the_version_names_the_newer_release_of_the_time_zones() {
+    let system = tempfile::tempdir().unwrap();
+    let release_with = |release: &str| {
+        std::fs::write(system.path().join("tzdata.zi"), format!("# version {release}\n")).unwrap();
+        let ended = quorate(&["--version"], &[("TZDIR", system.path().to_str().unwrap())]);
+        let version = String::from_utf8(ended.stdout).unwrap();
+        version.split_once(", tzdata ").unwrap().1.trim_end_matches([')', '\n']).to_owned()
+    };
+
+    assert_eq!(release_with("2999a"), "2999a");
+    assert!(("2026f".."2999a").contains(&release_with("2025b").as_str()));
+}
+
+#[test]
 fn node_ls_is_a_usage_error_that_names_node_ctl() {
     let ended = quorate(&["node", "ls"], &[]);
     assert_eq!(ended.status.code(), Some(2));

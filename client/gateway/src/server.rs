@@ -110,6 +110,10 @@ impl Gateway {
             ConfiguredListener::all(&config)?.into_iter().map(|listener| listener.bind(&config));
         let other_listeners = other_listeners.collect::<Result<Vec<_>, _>>()?;
 
+        // Read the rules now, so that no query waits for their files.
+        let release = quorate_influxql::Tz::release();
+        tracing::debug!(release, "read the rules of time zones");
+
         let senders = Arc::<SenderPointCounts>::default();
         let counters = Arc::<RequestCounters>::default();
         let engine_senders = Arc::clone(&senders);

@@ -11,9 +11,11 @@
 
 use std::ops::Range;
 
-use chrono::{DateTime, SecondsFormat};
 use futures_util::{StreamExt, TryStreamExt};
-use quorate_influxql::continuous::{Outcome, Overwrite, Saving, find};
+use quorate_influxql::{
+    continuous::{Outcome, Overwrite, Saving, find},
+    dates,
+};
 use quorate_protocol::{definition::Tally, shell};
 
 use crate::{
@@ -95,7 +97,7 @@ impl WindowRecomputation<'_> {
             }
 
             if start > windows.start {
-                let from = date(windows.start);
+                let from = dates::format(windows.start);
                 context.options.emit(Event::Warning(&format!(
                     "{query} cannot compute the window of InfluxDB's last point again, because \
                      its points have begun to expire. If senders kept writing, its results from \
@@ -259,8 +261,8 @@ fn unrepeatable_warning(
     why: &str,
     times: &Range<i64>,
 ) -> String {
-    let from = date(times.start);
-    let to = date(times.end);
+    let from = dates::format(times.start);
+    let to = dates::format(times.end);
     let Saving { save, load } = save_and_load_commands(context, query, times);
     format!(
         "{query} cannot be computed twice, because {why}. Its results from {from} to {to} may be \
@@ -276,20 +278,17 @@ fn save_and_load_commands(
     query: &ImportedQuery,
     times: &Range<i64>,
 ) -> Saving {
-    let options = format!("--from {} --to {}", date(times.start), date(times.end));
+    let options =
+        format!("--from {} --to {}", dates::format(times.start), dates::format(times.end));
     query.parsed.saving(&options, "", context.client.env().clock.wall_ns())
 }
 
 /// Returns the command that recomputes these windows from the points that their source has now.
 fn backfill_command(query: &ImportedQuery, times: &Range<i64>) -> String {
-    let from = date(times.start);
-    let to = date(times.end);
+    let from = dates::format(times.start);
+    let to = dates::format(times.end);
     let database = &query.statement.database;
     let name = &query.statement.name;
     let options = format!("--overwrite --from {from} --to {to}");
     format!("'quorate cq backfill {}'", shell::arguments(&[database, name], &options))
-}
-
-fn date(time: i64) -> String {
-    DateTime::from_timestamp_nanos(time).to_rfc3339_opts(SecondsFormat::AutoSi, true)
 }

@@ -75,6 +75,7 @@ use crate::{
     plan::{FieldTypesByName, PlanContext, PlannerLookups, SelectPlan},
     result::{Chunk, Chunks, Series},
     source::Source,
+    zone::Tz,
 };
 
 /// Runs a statement, and writes its rows if it has `INTO`.
@@ -141,7 +142,7 @@ struct AnswerProducer {
     /// The series to which the previous chunk of the current measurement belonged. It shows whether
     /// the next chunk continues that series.
     series: Option<(GroupTagValues, Arc<Series>)>,
-    zone: Option<chrono_tz::Tz>,
+    zone: Option<Tz>,
     /// The first chunk of the result, until it is returned. It is computed in advance, because the
     /// first read shows whether the statement was planned with an outdated cluster map.
     first: Option<Chunk>,

@@ -66,6 +66,8 @@ pub mod annotations;
 mod column;
 #[doc(hidden)]
 pub mod continuous;
+#[doc(hidden)]
+pub mod dates;
 mod delete;
 mod engine;
 mod error;
@@ -93,13 +95,13 @@ mod show;
 pub mod source;
 mod syntax;
 mod written;
+mod zone;
 
 // The items of other crates that appear in signatures, so that an application needs no dependency
 // of its own for them.
 #[doc(no_inline)]
 pub use {
     bytes::Bytes,
-    chrono_tz::Tz,
     futures_util::{Stream, stream::BoxStream},
     quorate_client as client,
     regex::Regex,
@@ -144,6 +146,7 @@ pub use self::{
         parse, parse_commands,
     },
     written::Written,
+    zone::Tz,
 };
 
 #[cfg(test)]

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use chrono_tz::Tz;
 use futures_util::stream::BoxStream;
 
 use crate::{
     column::{Column, capacity_bytes},
     error::Error,
+    zone::Tz,
 };
 
 /// The most rows in a chunk of a `SELECT`.

@@ -15,8 +15,6 @@ mod reach;
 
 use std::{ops::Range, time::Duration};
 
-use chrono_tz::Tz;
-
 use self::look_back::SubqueryChain;
 pub(crate) use self::look_back::{LookBackCut, RunJoinRules};
 use crate::{
@@ -25,6 +23,7 @@ use crate::{
     error::Error,
     plan::{self, MonthWindows},
     syntax::{additions::CallClauses, duration::short, shorten},
+    zone::Tz,
 };
 
 /// The longest time range of a run that replaces several scheduled runs: one hour. The limit keeps

@@ -75,7 +75,6 @@ use std::{
     time::Duration,
 };
 
-use chrono::{DateTime, SecondsFormat};
 use quorate_client::Client;
 use quorate_protocol::{boxed, map::ClusterMap, shell};
 
@@ -324,7 +323,7 @@ fn undo_command(directory: &Path) -> String {
 }
 
 fn date(ns: i64) -> String {
-    DateTime::from_timestamp_nanos(ns).to_rfc3339_opts(SecondsFormat::Secs, true)
+    quorate_influxql::dates::format_second(ns)
 }
 
 /// Returns the intersection of two time ranges, which may be empty.

@@ -324,5 +324,5 @@ impl Mend<'_> {
 }
 
 fn exact_date(ns: i64) -> String {
-    chrono::DateTime::from_timestamp_nanos(ns).to_rfc3339_opts(chrono::SecondsFormat::AutoSi, true)
+    quorate_influxql::dates::format(ns)
 }

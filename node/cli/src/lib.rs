@@ -84,8 +84,10 @@ Begin with 'quorate dev'. 'quorate help COMMAND' explains each command.
 Exit codes: 0 for success; 1 if something failed or was rejected or dropped; 2 for wrong usage.
 Output to a terminal has colours, unless NO_COLOR is set.";
 
-static VERSION: LazyLock<String> =
-    LazyLock::new(|| format!("{} (protocol 1.{MINOR})", env!("CARGO_PKG_VERSION")));
+static VERSION: LazyLock<String> = LazyLock::new(|| {
+    let zones = quorate_influxql::Tz::newest_release();
+    format!("{} (protocol 1.{MINOR}, tzdata {zones})", env!("CARGO_PKG_VERSION"))
+});
 
 /// Quorate: a replicated time-series database.
 #[derive(Debug, Parser)]

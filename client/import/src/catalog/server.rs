@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use chrono::DateTime;
+use quorate_influxql::dates;
 use quorate_protocol::{change::PolicySpec, schema::FieldType};
 
 use super::{
@@ -159,7 +159,8 @@ async fn listed_groups(influx: &Influx) -> Result<ShardGroupSpans, Error> {
 /// The times of a shard group, whose bounds InfluxDB shows in whole seconds.
 fn group_span(start: &str, end: &str) -> Option<TimeSpan> {
     const SECOND: i64 = 1_000_000_000;
-    let seconds = |text: &str| Some(DateTime::parse_from_rfc3339(text).ok()?.timestamp());
+    let seconds =
+        |text: &str| i64::try_from(dates::parse_rfc3339(text)?.div_euclid(SECOND.into())).ok();
     let start = seconds(start)?;
     let end = seconds(end)?;
     // The start of the earliest possible group overflows when InfluxDB stores it.

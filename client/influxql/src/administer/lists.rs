@@ -6,7 +6,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use chrono::{DateTime, SecondsFormat};
 use quorate_client::admin::Definitions;
 use quorate_protocol::{
     batch::Values,
@@ -17,6 +16,7 @@ use quorate_protocol::{
 use super::users::not_found;
 use crate::{
     admin::{List, privilege},
+    dates,
     engine::{Context, Engine},
     error::Error,
     owner::Owner,
@@ -160,8 +160,8 @@ fn shards(database: &Database, all: &[ShardPlace<'_>]) -> Chunk {
         ("database", texts(all.iter().map(|_| database.name.clone()))),
         ("retention_policy", texts(all.iter().map(|place| place.policy.name.clone()))),
         ("shard_group", numbers(all.iter().map(|place| place.group.id.0))),
-        ("start_time", texts(all.iter().map(|place| date(place.group.start)))),
-        ("end_time", texts(all.iter().map(|place| date(place.group.end)))),
+        ("start_time", texts(all.iter().map(|place| dates::format(place.group.start)))),
+        ("end_time", texts(all.iter().map(|place| dates::format(place.group.end)))),
         (
             "expiry_time",
             texts(all.iter().map(|place| group_expiry_time(place.policy, place.group))),
@@ -182,8 +182,8 @@ fn groups<'m>(databases: impl Iterator<Item = &'m Arc<Database>>) -> Chunk {
         ("id", numbers(all.iter().map(|(.., group)| group.id.0))),
         ("database", texts(all.iter().map(|(database, ..)| database.name.clone()))),
         ("retention_policy", texts(all.iter().map(|(_, policy, _)| policy.name.clone()))),
-        ("start_time", texts(all.iter().map(|(.., group)| date(group.start)))),
-        ("end_time", texts(all.iter().map(|(.., group)| date(group.end)))),
+        ("start_time", texts(all.iter().map(|(.., group)| dates::format(group.start)))),
+        ("end_time", texts(all.iter().map(|(.., group)| dates::format(group.end)))),
         (
             "expiry_time",
             texts(all.iter().map(|(_, policy, group)| group_expiry_time(policy, group))),
@@ -195,11 +195,7 @@ fn groups<'m>(databases: impl Iterator<Item = &'m Arc<Database>>) -> Chunk {
 /// Returns the expiry time of a shard group. As in InfluxDB, a policy that keeps points for ever
 /// shows the end of the group.
 fn group_expiry_time(policy: &Policy, group: &Group) -> String {
-    date(group.end.saturating_add_unsigned(policy.duration))
-}
-
-pub(super) fn date(time: i64) -> String {
-    DateTime::from_timestamp_nanos(time).to_rfc3339_opts(SecondsFormat::AutoSi, true)
+    dates::format(group.end.saturating_add_unsigned(policy.duration))
 }
 
 fn numbers(numbers: impl Iterator<Item = u64>) -> Values {

@@ -8,14 +8,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use quorate_protocol::{batch::Values, boxed, point::time::unix_ns};
 
-use super::lists::date;
 use crate::{
+    dates,
     engine::Engine,
     error::Error,
     manage::fresh_map,
     result::{Chunk, Series},
     show::catalog::{list, texts},
     syntax::duration::clock,
+    zone::Tz,
 };
 
 /// How long a node may take to list its shards. The shards of a slower node are left out.
@@ -109,12 +110,13 @@ impl Engine {
         let uptime = self.started.elapsed().unwrap_or_default();
         let system = [
             ("PID", Values::Unsigned(vec![std::process::id().into()])),
-            ("currentTime", text(date(unix_ns(now)))),
-            ("started", text(date(unix_ns(self.started)))),
+            ("currentTime", text(dates::format(unix_ns(now)))),
+            ("started", text(dates::format(unix_ns(self.started)))),
             ("uptime", text(clock(Duration::from_secs(uptime.as_secs())))),
         ];
         let version = text(concat!("quorate ", env!("CARGO_PKG_VERSION")).to_owned());
-        let mut all = vec![list(Some(b"build"), [("Version", version)])];
+        let zones = text(Tz::release().to_owned());
+        let mut all = vec![list(Some(b"build"), [("Version", version), ("tzdata", zones)])];
         // An import uses this id to recognise a gateway of its own cluster.
         if let Ok(client) = self.cluster() {
             let id = text(format!("{:032x}", client.map().cluster.0));

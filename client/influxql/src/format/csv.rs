@@ -5,14 +5,16 @@
 
 use std::{mem::replace, sync::Arc};
 
-use chrono_tz::Tz;
 use quorate_protocol::{point::ValueRef, text::guard};
 
 use super::{
     FormatWriter,
     scalar::{Epoch, write_decimal, write_integer, write_time, write_unsigned},
 };
-use crate::result::{Chunk, Series};
+use crate::{
+    result::{Chunk, Series},
+    zone::Tz,
+};
 
 #[derive(Debug)]
 pub(super) struct CsvAnswerWriter {

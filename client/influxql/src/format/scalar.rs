@@ -5,11 +5,12 @@
 
 use std::io::Write;
 
-use chrono::{DateTime, Datelike, Offset, TimeDelta, TimeZone, Timelike};
-use chrono_tz::Tz;
+use jiff::tz::Offset;
 use quorate_protocol::point::digits::write_short_decimal;
 pub(super) use quorate_protocol::point::digits::{write_integer, write_unsigned};
 use serde_json::ser::{CompactFormatter, Formatter};
+
+use crate::{dates, zone::Tz};
 
 /// The unit in which an answer counts the time since the Unix epoch. The default is the nanosecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,29 +81,31 @@ pub(super) fn write_json_float(out: &mut Vec<u8>, value: f64) {
 /// Appends a time in the form of RFC 3339, in a zone or else in UTC, with as many decimals as it
 /// needs.
 pub fn write_time(out: &mut Vec<u8>, ns: i64, zone: Option<Tz>) {
-    let utc = DateTime::from_timestamp_nanos(ns).naive_utc();
     // Some historical offsets have seconds, which RFC 3339 cannot express.
-    let minutes =
-        zone.map_or(0, |zone| zone.offset_from_utc_datetime(&utc).fix().local_minus_utc() / 60);
-    let local = utc + TimeDelta::minutes(minutes.into());
-    write_digits::<4>(out, b"", local.year().unsigned_abs());
-    write_digits::<2>(out, b"-", local.month());
-    write_digits::<2>(out, b"-", local.day());
-    write_digits::<2>(out, b"T", local.hour());
-    write_digits::<2>(out, b":", local.minute());
-    write_digits::<2>(out, b":", local.second());
-    if local.nanosecond() > 0 {
-        write_digits::<9>(out, b".", local.nanosecond());
+    let minutes = zone.map_or(0, |zone| zone.offset_at(ns).seconds() / 60);
+    let offset = Offset::from_seconds(minutes * 60).unwrap_or(Offset::UTC);
+    let local = offset.to_datetime(dates::timestamp(ns));
+
+    write_digits::<4>(out, b"", local.year().into());
+    write_digits::<2>(out, b"-", local.month().into());
+    write_digits::<2>(out, b"-", local.day().into());
+    write_digits::<2>(out, b"T", local.hour().into());
+    write_digits::<2>(out, b":", local.minute().into());
+    write_digits::<2>(out, b":", local.second().into());
+    if local.subsec_nanosecond() > 0 {
+        write_digits::<9>(out, b".", local.subsec_nanosecond());
         while out.pop_if(|digit| *digit == b'0').is_some() {}
     }
     if minutes == 0 {
         return out.push(b'Z');
     }
-    write_digits::<2>(out, if minutes < 0 { b"-" } else { b"+" }, minutes.unsigned_abs() / 60);
-    write_digits::<2>(out, b":", minutes.unsigned_abs() % 60);
+    write_digits::<2>(out, if minutes < 0 { b"-" } else { b"+" }, minutes / 60);
+    write_digits::<2>(out, b":", minutes % 60);
 }
 
-fn write_digits<const N: usize>(out: &mut Vec<u8>, before: &[u8], mut value: u32) {
+/// Appends `before` and the last `N` digits of a number, without its sign.
+fn write_digits<const N: usize>(out: &mut Vec<u8>, before: &[u8], number: i32) {
+    let mut value = number.unsigned_abs();
     let mut digits = [b'0'; N];
     for digit in digits.iter_mut().rev() {
         *digit += (value % 10) as u8;

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use chrono::DateTime;
-use chrono_tz::{America, Asia, Europe};
 use proptest::prelude::*;
 use serde_json::Value;
 
@@ -176,11 +174,15 @@ fn floats_have_an_exponent_only_where_influxdb_writes_one() {
 #[test]
 fn times_are_written_in_their_zone() {
     for (ns, zone, text) in [
-        (1_711_846_800_120_000_000, Some(Europe::Berlin), "2024-03-31T03:00:00.12+02:00"),
-        (1_711_846_799_000_000_000, Some(Europe::London), "2024-03-31T00:59:59Z"),
-        (0, Some(America::St_Johns), "1969-12-31T20:30:00-03:30"),
+        (
+            1_711_846_800_120_000_000,
+            Some("Europe/Berlin".parse().unwrap()),
+            "2024-03-31T03:00:00.12+02:00",
+        ),
+        (1_711_846_799_000_000_000, Some("Europe/London".parse().unwrap()), "2024-03-31T00:59:59Z"),
+        (0, Some("America/St_Johns".parse().unwrap()), "1969-12-31T20:30:00-03:30"),
         (i64::MIN, None, "1677-09-21T00:12:43.145224192Z"),
-        (i64::MAX, Some(Asia::Tokyo), "2262-04-12T08:47:16.854775807+09:00"),
+        (i64::MAX, Some("Asia/Tokyo".parse().unwrap()), "2262-04-12T08:47:16.854775807+09:00"),
     ] {
         assert_eq!(written(|out| write_time(out, ns, zone)), text);
     }
@@ -212,7 +214,7 @@ proptest! {
         let decimal = written(|out| write_decimal(out, value));
         prop_assert!(!decimal.contains('e') && decimal.parse() == Ok(value), "{}", decimal);
         prop_assert_eq!(written(|out| write_json_float(out, value)).parse(), Ok(value));
-        let time = written(|out| write_time(out, ns, Some(Europe::Berlin)));
-        prop_assert_eq!(DateTime::parse_from_rfc3339(&time).unwrap().timestamp_nanos_opt(), Some(ns));
+        let time = written(|out| write_time(out, ns, Some("Europe/Berlin".parse().unwrap())));
+        prop_assert_eq!(time.parse::<jiff::Timestamp>().unwrap().as_nanosecond(), i128::from(ns));
     }
 }

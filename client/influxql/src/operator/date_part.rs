@@ -2,10 +2,7 @@
 //!
 //! Invariant: every time has every part, so the result is never null.
 
-use chrono::{DateTime, Datelike, Timelike};
-use chrono_tz::Tz;
-
-const SECOND_NANOS: i64 = 1_000_000_000;
+use crate::{dates::SECOND_NANOS, zone::Tz};
 
 /// A part of a date or of the time of day.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,23 +49,23 @@ impl DatePart {
 
     /// The part of a time in nanoseconds. Without a zone, the clock is that of UTC.
     pub(super) fn of(self, time: i64, zone: Option<Tz>) -> i64 {
-        let utc = DateTime::from_timestamp_nanos(time);
-        let local = zone.map_or(utc.naive_utc(), |zone| utc.with_timezone(&zone).naive_local());
+        let local = zone.unwrap_or(Tz::UTC).local(time);
 
         match self {
             Self::Year => local.year().into(),
-            Self::Quarter => (local.month0() / 3 + 1).into(),
+            Self::Quarter => ((local.month() - 1) / 3 + 1).into(),
             Self::Month => local.month().into(),
-            Self::Week => local.iso_week().week().into(),
+            Self::Week => local.iso_week_date().week().into(),
             Self::Day => local.day().into(),
-            Self::DayOfYear => local.ordinal().into(),
-            Self::DayOfWeek => local.weekday().num_days_from_sunday().into(),
-            Self::IsoDayOfWeek => local.weekday().number_from_monday().into(),
+            Self::DayOfYear => local.day_of_year().into(),
+            Self::DayOfWeek => local.weekday().to_sunday_zero_offset().into(),
+            Self::IsoDayOfWeek => local.weekday().to_monday_one_offset().into(),
             Self::Hour => local.hour().into(),
             Self::Minute => local.minute().into(),
             Self::Second => local.second().into(),
             Self::Fraction(unit) => {
-                (i64::from(local.second()) * SECOND_NANOS + i64::from(local.nanosecond())) / unit
+                (i64::from(local.second()) * SECOND_NANOS + i64::from(local.subsec_nanosecond()))
+                    / unit
             }
             Self::Epoch => time.div_euclid(SECOND_NANOS),
         }

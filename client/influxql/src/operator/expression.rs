@@ -7,7 +7,6 @@
 use std::{borrow::Cow, collections::BTreeSet};
 
 use bytes::Bytes;
-use chrono_tz::Tz;
 use futures_util::{FutureExt, future::BoxFuture};
 use quorate_protocol::{
     batch::Values,
@@ -25,6 +24,7 @@ use crate::{
     column::{Column, RowFrame},
     error::Error,
     limits::Budget,
+    zone::Tz,
 };
 
 mod binary;

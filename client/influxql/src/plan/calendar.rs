@@ -8,19 +8,18 @@
 
 use std::ops::Range;
 
-use chrono::{DateTime, Datelike, NaiveDate, NaiveTime, Offset, TimeZone};
-use chrono_tz::Tz;
+use jiff::civil::Date;
 use quorate_protocol::select::Grid;
 
 use super::refuse;
 use crate::{
     ast::{Calendar, CalendarOffset},
+    dates::SECOND_NANOS,
     error::Error,
+    zone::Tz,
 };
 
-const SECOND_NANOS: i64 = 1_000_000_000;
-const DAY_SECONDS: i64 = 86_400;
-const DAY_NANOS: i64 = DAY_SECONDS * SECOND_NANOS;
+const DAY_NANOS: i64 = 86_400 * SECOND_NANOS;
 
 /// The windows of a valid [`Calendar`]. They are numbered from the one that belongs to
 /// January 1970.
@@ -90,8 +89,8 @@ impl MonthWindows {
 
     /// The number of the window that holds a time.
     fn number(self, zone: Option<Tz>, time: i64) -> i64 {
-        let date = DateTime::from_timestamp_nanos(time);
-        let month = i64::from(date.year() - 1970) * 12 + i64::from(date.month0());
+        let date = Tz::UTC.local(time);
+        let month = i64::from(date.year() - 1970) * 12 + i64::from(date.month() - 1);
         let has_begun = |number| self.in_nanos(self.start(zone, number)) <= i128::from(time);
         // Start from the window of the time's month, and adjust. The offset and the zone may each
         // have moved the time into a neighbouring window.
@@ -110,10 +109,10 @@ impl MonthWindows {
         let month = number * self.count + self.offset_months;
         let year = 1970 + month.div_euclid(12);
         let month = 1 + month.rem_euclid(12);
-        let first = NaiveDate::from_ymd_opt(year as i32, month as u32, 1).unwrap_or_default();
-        let midnight = first.and_time(NaiveTime::MIN).and_utc().timestamp();
+        let first = Date::new(year as i16, month as i8, 1).unwrap_or_default();
+        let midnight = first.duration_since(Date::constant(1970, 1, 1)).as_secs();
         let local = midnight + self.offset.div_euclid(SECOND_NANOS);
-        zone.map_or(local, |zone| first_second_at(zone, local))
+        zone.map_or(local, |zone| zone.first_second_at(local))
     }
 
     /// The start of a window in ns, given its second.
@@ -123,39 +122,12 @@ impl MonthWindows {
     }
 }
 
-/// Returns the first Unix second at which the zone's clock shows the second `local` or a later one.
-fn first_second_at(zone: Tz, local: i64) -> i64 {
-    // `ahead` gives the zone's UTC offset at an instant. Try the offset of the day before, and if
-    // the clock has changed since, the offset after that change.
-    let ahead = |second| {
-        let time = DateTime::from_timestamp(second, 0).unwrap_or_default().naive_utc();
-        i64::from(zone.offset_from_utc_datetime(&time).fix().local_minus_utc())
-    };
-    let before = ahead(local - DAY_SECONDS);
-    let mut high = local - before;
-    let after = ahead(high);
-    if after == before {
-        return high;
-    }
-    let mut low = local - after;
-    if ahead(low) == after {
-        return low;
-    }
-    // The clock skips this time, so find the change by binary search. It lies between the two
-    // instants that the offsets before and after it give.
-    while high - low > 1 {
-        let middle = low + (high - low) / 2;
-        if ahead(middle) == before { low = middle } else { high = middle }
-    }
-    high
-}
-
 #[cfg(test)]
 mod tests {
     use super::{CalendarOffset::Duration, *};
 
     fn at(text: &str) -> i64 {
-        DateTime::parse_from_rfc3339(text).unwrap().timestamp_nanos_opt().unwrap()
+        crate::dates::parse_rfc3339(text).unwrap().try_into().unwrap()
     }
 
     #[test]
@@ -210,7 +182,7 @@ mod tests {
     #[test]
     fn a_grid_of_all_times_has_every_window() {
         // Alaska had a month of 32 days, when it moved across the date line.
-        let zone = Some(chrono_tz::America::Juneau);
+        let zone = Some("America/Juneau".parse().unwrap());
         for months in [1, 1_200] {
             let windows = MonthWindows::new(Calendar { months, offset: Duration(0) }).unwrap();
             let grid = windows.grid(zone, i64::MIN..i64::MAX);

@@ -5,8 +5,6 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use chrono::{DateTime, Offset, TimeZone};
-use chrono_tz::Tz;
 use quorate_protocol::select::Grid;
 
 use super::{
@@ -21,6 +19,7 @@ use crate::{
     ast::{Expr, Page, Select},
     error::{Error, Limit},
     limits::Limits,
+    zone::Tz,
 };
 
 /// A statement that omits empty windows has no more windows than rows, so it may span this many
@@ -58,10 +57,7 @@ fn earlier_grid(every: i64, offset: i64, zone: Option<Tz>, lead: i64, times: Ran
     let grid = Grid::new(every.unsigned_abs(), offset);
 
     let Some(zone) = zone else { return grid };
-    grid.in_zone(times, |time| {
-        let time = DateTime::from_timestamp_nanos(time.saturating_add(lead)).naive_utc();
-        zone.offset_from_utc_datetime(&time).fix().local_minus_utc()
-    })
+    grid.in_zone(times, |time| zone.offset_at(time.saturating_add(lead)).seconds())
 }
 
 impl GroupByWindows {
@@ -122,7 +118,7 @@ impl GroupByWindows {
     /// Returns the planning cost of the grids for `times` and for `lookback` further windows. The
     /// zone is consulted for each day, or for each month.
     pub(super) fn cost(self, times: &Range<i64>, lookback: usize) -> usize {
-        /// The time zone database has changes for about this many days.
+        /// A grid has the changes of a zone for only four centuries, so its cost has a bound.
         const MAX_ZONE_DAYS: u64 = 100_000;
         let more = self.every.unsigned_abs().saturating_mul(2 * lookback as u64 + 2);
         let days = times.end.abs_diff(times.start).saturating_add(more) / (24 * HOUR_NANOS as u64);

@@ -6,7 +6,6 @@
 
 use std::collections::HashMap;
 
-use chrono_tz::Tz;
 use quorate_protocol::point::Value;
 
 use super::{
@@ -22,6 +21,7 @@ use crate::{
     error::Error,
     operator::{CaseArm, CaseExpression, ColumnExpression, DatePart, MathFunction},
     syntax::additions::{COALESCE, CaseBranch, DATE_PART},
+    zone::Tz,
 };
 
 /// The maximum number of steps for matching a constant against a pattern. Planning cannot yield,

@@ -6,7 +6,6 @@
 
 use std::{borrow::Cow, collections::HashMap, sync::Arc};
 
-use chrono_tz::Tz;
 use quorate_protocol::schema::FieldType;
 
 use super::{
@@ -26,6 +25,7 @@ use crate::{
     error::Error,
     operator::{AggregateFunction, ColumnExpression},
     syntax::additions::CallClauses,
+    zone::Tz,
 };
 
 /// Variables that are numbered in the order of their first use.

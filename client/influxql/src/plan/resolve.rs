@@ -10,7 +10,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use chrono_tz::Tz;
 
 use super::{
     PlanContext,
@@ -36,6 +35,7 @@ use crate::{
     ast::{Fill, Input, Order, Page, Select},
     error::Error,
     limits::{Budget, Held},
+    zone::Tz,
 };
 
 /// A `SELECT` or a subquery that has passed all checks.

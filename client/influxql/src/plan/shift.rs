@@ -7,12 +7,11 @@
 
 use std::{ops::Range, sync::Arc};
 
-use chrono::{DateTime, Datelike, Months, NaiveDateTime, TimeDelta};
-use chrono_tz::Tz;
+use jiff::{SignedDuration, Span, civil::DateTime};
 use quorate_protocol::select::Grid;
 
-use super::{grouping::GroupByWindows, refuse, time::instant};
-use crate::{error::Error, syntax::additions::CallOffset};
+use super::{grouping::GroupByWindows, refuse};
+use crate::{error::Error, syntax::additions::CallOffset, zone::Tz};
 
 const DAY_NANOS: i64 = 86_400_000_000_000;
 /// The mean length of a month. Any number of months differs from its mean length by only a few
@@ -135,15 +134,15 @@ impl TimeShift {
     /// offset in the direction `sign`.
     fn on_clock(self, time: i64, sign: i64) -> Option<i64> {
         let zone = self.calendar?.zone.unwrap_or(Tz::UTC);
-        let local = DateTime::from_timestamp_nanos(time).with_timezone(&zone).naive_local();
+        let local = zone.local(time);
 
         let moved = match self.offset {
             CallOffset::Nanoseconds(ns) => {
-                local.checked_add_signed(TimeDelta::nanoseconds(ns.checked_mul(sign)?))
+                local.checked_add(SignedDuration::from_nanos(ns.checked_mul(sign)?)).ok()
             }
             CallOffset::Months(months) => add_months(local, months.checked_mul(sign)?),
         };
-        instant(moved?, zone)
+        zone.instant(moved?)
     }
 }
 
@@ -159,14 +158,7 @@ impl ShiftStep {
 
 /// Adds months to a date. The last day of a month stays the last, and a day that does not exist
 /// becomes the last.
-fn add_months(date: NaiveDateTime, months: i64) -> Option<NaiveDateTime> {
-    let count = Months::new(months.unsigned_abs().try_into().ok()?);
-    let add = |date: NaiveDateTime| match months {
-        ..0 => date.checked_sub_months(count),
-        _ => date.checked_add_months(count),
-    };
-
-    let day = TimeDelta::days(1);
-    let next = date.checked_add_signed(day)?;
-    if next.day() == 1 { add(next)?.checked_sub_signed(day) } else { add(date) }
+fn add_months(date: DateTime, months: i64) -> Option<DateTime> {
+    let moved = date.checked_add(Span::new().try_months(months).ok()?).ok()?;
+    Some(if date.day() == date.days_in_month() { moved.last_of_month() } else { moved })
 }

@@ -5,15 +5,15 @@
 
 use std::ops::Range;
 
-use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, Offset, TimeDelta, TimeZone};
-use chrono_tz::Tz;
 use quorate_client::admin::DeleteQuery;
 
 use super::refuse;
 use crate::{
     ast::{Expr, Operator},
+    dates,
     error::Error,
     syntax::shorten,
+    zone::Tz,
 };
 
 /// All times.
@@ -151,33 +151,16 @@ impl StatementClock {
 
     /// Reads a date. Returns `None` if nanoseconds cannot count that far.
     fn parse_date(self, text: &str) -> Result<Option<i64>, Error> {
-        if let Ok(time) = DateTime::parse_from_rfc3339(text) {
-            return Ok(time.timestamp_nanos_opt());
+        if let Some(time) = dates::parse_rfc3339(text) {
+            return Ok(time.try_into().ok());
         }
-        let day =
-            || NaiveDate::parse_from_str(text, "%Y-%m-%d").map(|day| day.and_time(NaiveTime::MIN));
-        let Ok(local) =
-            NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M:%S%.f").or_else(|_| day())
-        else {
+        let Some(local) = dates::parse_local(text) else {
             refuse!(
                 "invalid timestamp string {text:?}; write '2024-03-31T12:00:00Z', '2024-03-31 12:00:00' or '2024-03-31'"
             );
         };
-        Ok(instant(local, self.zone.unwrap_or(Tz::UTC)))
+        Ok(self.zone.unwrap_or(Tz::UTC).instant(local))
     }
-}
-
-/// The first time at which the clock of a zone shows a date. Returns `None` if nanoseconds cannot
-/// count that far.
-pub(super) fn instant(local: NaiveDateTime, zone: Tz) -> Option<i64> {
-    // A local time that a daylight saving change skipped is interpreted with the UTC offset of the
-    // day before.
-    let skipped = || {
-        let before = zone.offset_from_utc_datetime(&local.checked_sub_signed(TimeDelta::days(1))?);
-        before.fix().from_local_datetime(&local).single()?.timestamp_nanos_opt()
-    };
-    let time = zone.from_local_datetime(&local).earliest();
-    time.map_or_else(skipped, |time| time.timestamp_nanos_opt())
 }
 
 /// Truncates a float to an integer, or returns `None` if it does not fit.

@@ -12,7 +12,6 @@
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use chrono_tz::Tz;
 use quorate_client::Query;
 use quorate_protocol::{
     id::FieldId,
@@ -30,6 +29,7 @@ use crate::{
         ColumnExpression, ColumnReduction, FillStrategy, ForecastArguments, SeriesTransform,
     },
     source::Source,
+    zone::Tz,
 };
 
 /// One `SELECT`. It runs the output of its branches through its pipelines, joins the pipelines by

@@ -58,8 +58,8 @@ fn a_daily_run_covers_all_hours_of_a_long_day() {
 #[test]
 fn runs_cover_whole_months() {
     let at = |text: &str| {
-        let time = chrono::DateTime::parse_from_rfc3339(&format!("2024-{text}:00:00+09:00"));
-        time.unwrap().timestamp_nanos_opt().unwrap()
+        let time = crate::dates::parse_rfc3339(&format!("2024-{text}:00:00+09:00"));
+        i64::try_from(time.unwrap()).unwrap()
     };
 
     for (resample, windows, now, due, start, end) in [

@@ -7,11 +7,11 @@
 
 use std::time::Duration;
 
-use chrono_tz::Tz;
 use quorate_client::admin::PolicyOptions;
 
 pub use super::additions::{CallClauses, CallFill, CallOffset, CaseBranch};
 pub(crate) use super::pattern::Pattern;
+use crate::zone::Tz;
 
 /// The maximum height of an expression's tree.
 pub const MAX_HEIGHT: usize = 128;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use chrono::{DateTime, SecondsFormat};
+use quorate_influxql::dates;
 
 /// Units of durations, longest first; `us` has two more spellings. A year has 365 days.
 const UNITS: [(&str, u64); 9] = [
@@ -61,11 +61,15 @@ pub fn parse_time(text: &str) -> Result<Time, String> {
         let duration = i64::try_from(parse_duration(duration)?).map_err(|_| wrong())?;
         return Ok(Time::FromNow(sign * duration));
     }
-    let midnight = |_| DateTime::parse_from_rfc3339(&format!("{text}T00:00:00Z"));
-    let time = DateTime::parse_from_rfc3339(text).or_else(midnight).map_err(|_| wrong())?;
-    time.timestamp_nanos_opt().map(Time::At).ok_or_else(|| {
-        format!("{text:?} is out of range: times reach from 1677-09-21 to 2262-04-11")
-    })
+    let time = dates::parse_rfc3339(text).or_else(|| parse_date(text)).ok_or_else(wrong)?;
+    time.try_into()
+        .map(Time::At)
+        .map_err(|_| format!("{text:?} is out of range: times reach from 1677-09-21 to 2262-04-11"))
+}
+
+/// Reads a date such as `2024-05-01` as its midnight in UTC, in ns.
+pub(crate) fn parse_date(text: &str) -> Option<i128> {
+    dates::parse_rfc3339(&format!("{text}T00:00:00Z"))
 }
 
 /// As [`parse_time`], for a time that must be the same whenever the command runs.
@@ -128,7 +132,7 @@ pub fn parse_retention(text: &str) -> Result<u64, String> {
 
 /// RFC 3339 in UTC, with as many digits as needed.
 pub fn format_time(ns: i64) -> String {
-    DateTime::from_timestamp_nanos(ns).to_rfc3339_opts(SecondsFormat::AutoSi, true)
+    dates::format(ns)
 }
 
 /// The shortest form of a duration, which [`parse_duration`] reads back.

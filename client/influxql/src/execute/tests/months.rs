@@ -139,8 +139,8 @@ async fn a_steady_counter_has_the_same_derivative_in_every_month() {
 async fn rows_of_a_subquery_outside_the_range_fall_into_their_own_months() {
     let source = days(YEAR - 800..YEAR + 100).await;
     let day = |text: &str| {
-        let midnight = text.parse::<chrono::NaiveDate>().unwrap().and_time(chrono::NaiveTime::MIN);
-        midnight.and_utc().timestamp() / 86_400
+        let midnight = format!("{text}T00:00:00Z").parse::<jiff::Timestamp>().unwrap();
+        midnight.as_second() / 86_400
     };
 
     let bounded = "time >= '2024-02-01' AND";

@@ -6,14 +6,16 @@
 
 use std::time::Duration;
 
-use chrono_tz::Tz;
-
 use super::{ParseResult, StatementParser};
-use crate::syntax::{
-    ast::{
-        Expr, Field, Fill, Input, MAX_SUBQUERIES, Matcher, Measurement, Order, Page, Select, Target,
+use crate::{
+    syntax::{
+        ast::{
+            Expr, Field, Fill, Input, MAX_SUBQUERIES, Matcher, Measurement, Order, Page, Select,
+            Target,
+        },
+        token::{Keyword, Symbol, TokenKind},
     },
-    token::{Keyword, Symbol, TokenKind},
+    zone::Tz,
 };
 
 /// Up to three names with dots between them: a database, a policy, and a measurement.
@@ -195,9 +197,9 @@ impl StatementParser<'_, '_> {
         match self.clause("tz")?.as_deref() {
             None => Ok(None),
             Some([Expr::Text(name)]) if name.is_empty() => Ok(Some(Tz::UTC)),
-            Some([Expr::Text(name)]) => match name.parse() {
+            Some([Expr::Text(name)]) => match name.parse::<Tz>() {
                 Ok(zone) => Ok(Some(zone)),
-                Err(_) => Err(self.refuse(format!("unable to find time zone {name}"))),
+                Err(unknown) => Err(self.refuse(unknown.to_string())),
             },
             Some([_]) => Err(self.refuse("expected string argument in tz()")),
             Some(_) => Err(self.refuse("tz requires exactly one argument")),

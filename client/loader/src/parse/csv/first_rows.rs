@@ -11,7 +11,7 @@ use super::{
     header::{ColumnRole, CsvColumn, TIME_COLUMN_NAMES},
     rows::{CsvRowError, CsvRowFormat},
     time::is_plain_date,
-    zone::offset_in_name,
+    zone::{offset_in_name, offset_text},
 };
 use crate::parse::{chunk::LineChunk, precision::YEAR};
 
@@ -42,7 +42,7 @@ pub(super) fn check_losses(rows: &CsvRowFormat, chunk: &LineChunk) -> Result<(),
                 return Err(format!(
                     "line {line}: the time has no zone, but the name of its column has one; {} \
                      reads the times in that zone",
-                    shell::option("--timezone", &offset.to_string())
+                    shell::option("--timezone", &offset_text(offset))
                 ));
             }
             rows.check_time_with(&rows.settings.times, row).map_err(describe)?;

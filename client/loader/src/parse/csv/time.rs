@@ -6,14 +6,15 @@
 
 use std::fmt;
 
-use chrono::{
-    DateTime, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta,
-    format::{Item, StrftimeItems},
+use jiff::{
+    SignedDuration,
+    civil::{Date, DateTime},
 };
+use quorate_influxql::dates;
 use quorate_protocol::line::Precision;
 
 use super::{
-    pattern::{self, end_of_day},
+    pattern,
     zone::{DefaultTimeZone, PossibleInstants},
 };
 
@@ -76,7 +77,7 @@ impl CsvTimeFormat {
         if let Ok(unit) = text.parse() {
             return Ok(Self::Unit(unit));
         }
-        if !text.contains('%') || StrftimeItems::new(text).any(|item| item == Item::Error) {
+        if !text.contains('%') || !pattern::is_valid(text) {
             return Err(format!(
                 "--time-format {text:?} is neither a unit (s, ms, us, ns), nor spreadsheet, nor a \
                  pattern such as '%d/%m/%Y %H:%M'"
@@ -162,15 +163,15 @@ impl CsvTimeParser {
             }
         };
 
-        let both = first.timestamp_nanos_opt().zip(second.timestamp_nanos_opt());
+        let both = i64::try_from(first).ok().zip(i64::try_from(second).ok());
         both.map(Into::into).ok_or_else(|| format!("the time {text:?} is out of range").into())
     }
 
     /// Parses a time without a pattern: a date (year first, or day first with dots), then a clock
     /// time, then a zone.
     fn infer(&self, text: &str) -> Result<PossibleInstants, TimeError> {
-        if let Ok(time) = DateTime::parse_from_rfc3339(text) {
-            return Ok([time.to_utc(); 2]);
+        if let Some(time) = dates::parse_rfc3339(text) {
+            return Ok([time; 2]);
         }
 
         let unclear = || {
@@ -199,12 +200,12 @@ pub(super) fn is_plain_date(text: &str) -> bool {
 
 /// Parses a spreadsheet's day number. The result is rounded to milliseconds, because the decimals
 /// are no more precise.
-fn parse_spreadsheet_days(text: &str) -> Option<NaiveDateTime> {
+fn parse_spreadsheet_days(text: &str) -> Option<DateTime> {
     // Before March 1900 spreadsheets disagree, and such a number is more likely a duration.
     let days = text.replace(',', ".").parse().ok().filter(|days| (61.0..1e6).contains(days));
     let milliseconds = days.map(|days: f64| (days * 86_400_000.0).round() as i64)?;
-    let zero = NaiveDate::from_ymd_opt(1899, 12, 30)?.and_time(NaiveTime::MIN);
-    zero.checked_add_signed(TimeDelta::try_milliseconds(milliseconds)?)
+    let zero = DateTime::constant(1899, 12, 30, 0, 0, 0, 0);
+    zero.checked_add(SignedDuration::from_millis(milliseconds)).ok()
 }
 
 /// Parses a count of units since the Unix epoch, with or without decimals.
@@ -250,38 +251,39 @@ fn is_date(digits: &str) -> bool {
     let year = component(0..4);
     let month = component(4..6);
     let day = component(6..8);
-    (1970..2100).contains(&year) && NaiveDate::from_ymd_opt(year as i32, month, day).is_some()
+    (1970..2100).contains(&year) && Date::new(year, month as i8, day as i8).is_ok()
 }
 
-fn date(text: &str) -> Option<NaiveDate> {
+fn date(text: &str) -> Option<Date> {
     let separator = text.find(['-', '/', '.']).and_then(|at| text.get(at..=at))?;
     let (first, rest) = text.split_once(separator)?;
     let (month, last) = rest.split_once(separator)?;
-    let number = |text: &str| text.parse::<u32>().ok().filter(|_| text.len() <= 4);
+    let number = |text: &str| text.parse::<u16>().ok().filter(|_| text.len() <= 4);
     let (year, day) = match (first.len(), last.len()) {
         (4, _) => (first, last),
         // Dates with dots never have the month first.
         (_, 4) if separator == "." => (last, first),
         _ => return None,
     };
-    NaiveDate::from_ymd_opt(i32::try_from(number(year)?).ok()?, number(month)?, number(day)?)
+    let month = number(month)?.try_into().ok()?;
+    let day = number(day)?.try_into().ok()?;
+    Date::new(number(year)?.cast_signed(), month, day).ok()
 }
 
 /// The first day of a month that is written as `2024-01`.
-fn month(text: &str) -> Option<NaiveDate> {
+fn month(text: &str) -> Option<Date> {
     (text.len() == "2024-01".len()).then(|| date(&format!("{text}-01")))?
 }
 
 /// Parses hours, minutes and optional seconds with decimals. An empty text is midnight, and 24:00
 /// is the end of the day.
-fn parse_time_of_day(day: NaiveDate, text: &str) -> Option<NaiveDateTime> {
+fn parse_time_of_day(day: Date, text: &str) -> Option<DateTime> {
     if text.is_empty() {
-        return Some(day.and_time(NaiveTime::MIN));
+        return Some(day.into());
     }
-    if let Some(rest) = text.strip_prefix("24:") {
-        return end_of_day(parse_time_of_day(day, &format!("00:{rest}"))?);
-    }
-    text.replace(',', ".").parse().ok().map(|time| day.and_time(time))
+    let has_seconds = text.matches(':').count() > 1;
+    let pattern = if has_seconds { "%H:%M:%S%.f" } else { "%H:%M" };
+    pattern::read_on_day(&text.replace(',', "."), pattern, day)
 }
 
 #[cfg(test)]
@@ -370,6 +372,49 @@ mod tests {
         assert!(read("x", Some("%d"), None).unwrap_err().contains("not written as"));
         for wrong in ["seconds", "%Q"] {
             assert!(CsvTimeParser::new(Some(wrong), None).is_err(), "{wrong}");
+        }
+    }
+
+    /// Implementations of `strptime` differ in these.
+    #[test]
+    fn patterns_keep_the_meaning_that_saved_loads_rely_on() {
+        for (text, pattern, expected) in [
+            ("31/12/69", "%d/%m/%y", "2069-12-31T00:00:00Z"),
+            ("01/01/70", "%d/%m/%y", "1970-01-01T00:00:00Z"),
+            ("19 24 001", "%C %y %j", "1924-01-01T00:00:00Z"),
+            ("2016-12-31 23:59:60.5", "%F %T%.f", "2017-01-01T00:00:00.5Z"),
+            ("2024-01-01 00:00:00.1234567891", "%F %T.%f", "2024-01-01T00:00:00.123456789Z"),
+            ("00000012520240101", "%H%M%S%3f%Y%m%d", "2024-01-01T00:00:00.125Z"),
+            ("2024-01-01 01:30+01:30", "%F %R%z", "2024-01-01T00:00:00Z"),
+            ("2024-01-01 01:30 +0130", "%F %R%:z", "2024-01-01T00:00:00Z"),
+            ("2024-01-01 01:00+01", "%F %R%#z", "2024-01-01T00:00:00Z"),
+            ("2024-01-01 1:00:00 +0100", "%+", "2024-01-01T00:00:00Z"),
+            ("1704067200 +0100", "%s %z", "2024-01-01T00:00:00Z"),
+            ("JAN  1,2024\u{a0}0:5", "%B %e, %Y %k:%-M", "2024-01-01T00:05:00Z"),
+            ("monday 1 january 2024", "%A %d %B %Y", "2024-01-01T00:00:00Z"),
+            ("Mon Jan  1 00:00:00 2024", "%c", "2024-01-01T00:00:00Z"),
+            ("01/02/24 12:30:00 am", "%x %r", "2024-01-02T00:30:00Z"),
+            ("2024 00 6", "%Y %U %w", "2024-01-06T00:00:00Z"),
+            ("2024 01 7", "%Y %W %u", "2024-01-07T00:00:00Z"),
+            ("25-W01", "%g-W%V", "2024-12-30T00:00:00Z"),
+        ] {
+            let expected = expected.parse::<jiff::Timestamp>().unwrap().as_nanosecond();
+            assert_eq!(read(text, Some(pattern), None).map(i128::from), Ok(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn parts_that_contradict_each_other_are_refused() {
+        for (text, pattern) in [
+            ("Tue 2024-01-01", "%a %F"),
+            ("2024-01-01 002", "%F %j"),
+            ("2024-01-01 02", "%F %d"),
+            ("2024-01-01 Q2", "%F Q%q"),
+            ("2024-01-01 01:00 PM", "%F %R %p"),
+            ("1704067200 2023", "%s %Y"),
+            ("2024-01-01 00:00 +2400", "%F %R %z"),
+        ] {
+            assert!(read(text, Some(pattern), None).is_err(), "{text}");
         }
     }
 

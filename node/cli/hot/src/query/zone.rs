@@ -5,11 +5,13 @@
 
 use std::ops::Range;
 
-use chrono::{DateTime, NaiveDate, NaiveTime, Offset, SecondsFormat, TimeDelta, TimeZone};
-use chrono_tz::Tz;
+use quorate_influxql::{
+    Tz,
+    dates::{self, SECOND_NANOS},
+};
 use quorate_protocol::{aggregate::Windows, select::Grid};
 
-use crate::time::{Time, parse_time};
+use crate::time::{Time, parse_date, parse_time};
 
 /// A time zone of the IANA database.
 #[derive(Clone, Copy, Debug)]
@@ -19,7 +21,8 @@ pub struct Zone(Tz);
 #[derive(Clone, Copy, Debug)]
 pub struct Moment {
     in_utc: Time,
-    date: Option<NaiveDate>,
+    /// Whether the time was given as a date.
+    is_date: bool,
     /// The number, if the time was given as one.
     pub number: Option<i64>,
 }
@@ -30,23 +33,21 @@ pub fn parse_zone(text: &str) -> Result<Zone, String> {
 }
 
 pub fn parse_moment(text: &str) -> Result<Moment, String> {
-    Ok(Moment { in_utc: parse_time(text)?, date: text.parse().ok(), number: text.parse().ok() })
+    Ok(Moment {
+        in_utc: parse_time(text)?,
+        is_date: parse_date(text).is_some(),
+        number: text.parse().ok(),
+    })
 }
 
 impl Zone {
     /// The time in ns that a moment stands for.
     pub fn resolve(self, moment: Moment, now: u64) -> i64 {
-        let local = moment.date.and_then(|date| self.start_of(date));
-        local.unwrap_or_else(|| moment.in_utc.resolve(now))
-    }
-
-    fn start_of(self, date: NaiveDate) -> Option<i64> {
-        // Some zones skip midnight when they change their clocks.
-        let midnight = date.and_time(NaiveTime::MIN);
-        let mut quarters = (0..=96).map(|quarter| midnight + TimeDelta::minutes(15 * quarter));
-        quarters
-            .find_map(|time| self.0.from_local_datetime(&time).earliest())?
-            .timestamp_nanos_opt()
+        let in_utc = moment.in_utc.resolve(now);
+        if !moment.is_date {
+            return in_utc;
+        }
+        self.0.first_second_at(in_utc / SECOND_NANOS).saturating_mul(SECOND_NANOS)
     }
 
     /// Windows of `every` ns for these times. They are aligned like shard groups, but on the local
@@ -56,12 +57,12 @@ impl Zone {
         if self.0 == Tz::UTC {
             return grid;
         }
-        grid.in_zone(times, |time| self.at(time).offset().fix().local_minus_utc())
+        grid.in_zone(times, |time| self.0.offset_at(time).seconds())
     }
 
     /// RFC 3339 with the zone's offset, and with as many digits as needed.
     pub fn format(self, time: i64) -> String {
-        self.at(time).to_rfc3339_opts(SecondsFormat::AutoSi, true)
+        dates::format_with_offset(time, self.0.offset_at(time))
     }
 
     /// Like [`Self::format`], as the CSV of InfluxQL has it. It is exact also where a historical
@@ -70,10 +71,6 @@ impl Zone {
         let mut text = Vec::new();
         quorate_influxql::format::write_time(&mut text, time, Some(self.0));
         String::from_utf8_lossy(&text).into_owned()
-    }
-
-    fn at(self, time: i64) -> DateTime<Tz> {
-        self.0.timestamp_nanos(time)
     }
 }
 

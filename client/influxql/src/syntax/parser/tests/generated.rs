@@ -81,7 +81,7 @@ fn query(input: impl Strategy<Value = Input>) -> impl Strategy<Value = Select> {
     ]);
 
     let order = option::of(select(vec![Order::Ascending, Order::Descending]));
-    let zone = option::of(Just(chrono_tz::Europe::Berlin));
+    let zone = option::of(Just("Europe/Berlin".parse::<crate::Tz>().unwrap()));
     let lists = (vec(field, 1..3), vec(input, 1..3), vec(value(), 0..2));
     let offset = prop_oneof![
         (-13..13_i32).prop_map(CalendarOffset::Months),
