@@ -19,8 +19,9 @@ const SECOND: i64 = 1_000_000_000;
 /// The interval at which a zone's offset is sampled to find its changes. No zone changes its clock
 /// and changes it back within a day.
 const OFFSET_SAMPLE_INTERVAL: i64 = 86_400 * SECOND;
-/// The years 1840 to 2100, outside which zone databases list no changes.
-const ZONE_CHANGE_YEARS: Range<i64> = -4_102_444_800 * SECOND..4_133_980_800 * SECOND;
+/// The years from 1840 on, before which zone databases list no changes. The rules for daylight
+/// saving time have no end, so the range only leaves room for the last sample.
+const ZONE_CHANGE_YEARS: Range<i64> = -4_102_444_800 * SECOND..i64::MAX - OFFSET_SAMPLE_INTERVAL;
 
 /// Cuts time into windows. The default is [`Grid::WHOLE`].
 ///

@@ -33,6 +33,14 @@ fn days_have_23_and_25_hours_when_the_clock_changes() {
 }
 
 #[test]
+fn a_clock_may_change_until_the_last_days_that_nanoseconds_count() {
+    let day = (i64::MAX / DAY - 3) * DAY;
+    let ahead = |time| if time < day + HOUR { 3_600 } else { 7_200 };
+    let grid = Grid::new(DAY.cast_unsigned(), 0).in_zone(day..i64::MAX, ahead);
+    assert_eq!(lengths(&grid, day - DAY - HOUR), [1440, 1380, 1440]);
+}
+
+#[test]
 fn a_signature_follows_the_windows_and_not_the_range_of_the_query() {
     let ahead = |time| if time < SPRING + HOUR { 3_600 } else { 7_200 };
     let since =
