@@ -200,7 +200,7 @@ fn a_deletion_selects_no_series_for_the_lack_of_a_tag_that_none_has() {
             "DELETE FROM a WHERE hots != 'x'",
             "DROP SERIES WHERE hots !~ /x/",
             "DELETE FROM b, c WHERE room = ''",
-            "DELETE FROM /b/ WHERE host = 'x' AND v::tag =~ /.*/",
+            "DELETE FROM /b/ WHERE host::tag = 'x' AND hots =~ /.*/",
         ] {
             let error = try_ql(&client, text).await.unwrap_err();
             assert!(error.contains("no series of these measurements has the tag"), "{error}");
@@ -220,6 +220,40 @@ fn a_deletion_selects_no_series_for_the_lack_of_a_tag_that_none_has() {
 
         ql(&client, "DELETE FROM a, b WHERE room = ''").await;
         assert_eq!(sums().await, "0 1.0, 0 8.0");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_key_with_the_cast_to_a_tag_needs_no_series_that_has_it() {
+    simulated(async {
+        let (cluster, client) = one_node(12_106).await;
+
+        for (statement, name) in [("DELETE", "a"), ("DROP SERIES", "b")] {
+            let write = async |rest: &str| put(&client, "default", &format!("{name}{rest}")).await;
+            let sum = async || ql(&client, &format!("SELECT sum(v) FROM {name}")).await;
+            write(",host=x v=1 1").await.unwrap();
+
+            let job = |keep: &str, hold: &str| {
+                format!(
+                    "{statement} FROM {name} WHERE {keep} != 'yes' AND {keep} != 'on' AND {hold} = ''"
+                )
+            };
+            let error = try_ql(&client, &job("keep", "\"on hold\"")).await.unwrap_err();
+            assert!(error.contains("writing keep::tag and \"on hold\"::tag in"), "{error}");
+            let error = try_ql(&client, &job("keep::tag", "\"on hold\"")).await.unwrap_err();
+            assert!(error.contains("has the tag \"on hold\", so"), "{error}");
+            assert_eq!(sum().await, "0 1.0");
+
+            let confirmed = job("keep::tag", "\"on hold\"::tag");
+            ql(&client, &confirmed).await;
+            assert_eq!(sum().await, "");
+
+            write(",host=x v=2 2").await.unwrap();
+            write(",host=y,keep=yes v=4 2").await.unwrap();
+            ql(&client, &confirmed).await;
+            assert_eq!(sum().await, "0 4.0");
+        }
         cluster.finish().await;
     });
 }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     boxed,
     code::Code,
+    name::shell_word,
     pattern,
     select::{Condition, Listed},
     shell,
@@ -86,8 +87,27 @@ impl DeleteQuery {
     /// Cancel safe. The call changes nothing.
     #[boxed]
     pub async fn check_tag_keys(&self, client: &Client) -> Result<(), Error> {
+        self.check_tag_keys_except(client, &[]).await
+    }
+
+    /// Like [`Self::check_tag_keys`], but trusts the keys that the user has `confirmed`.
+    ///
+    /// # Errors
+    /// As [`Self::check_tag_keys`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe. The call changes nothing.
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn check_tag_keys_except(
+        &self,
+        client: &Client,
+        confirmed: &[Bytes],
+    ) -> Result<(), Error> {
         let mut keys = BTreeMap::new();
         tested_keys(&self.condition, false, &mut keys);
+        keys.retain(|key, _| !confirmed.contains(key));
+
         let map = client.current_map(client.core.config.connect_timeout).await?;
         let database = lookup::database(&map, &self.database)?;
 
@@ -99,6 +119,7 @@ impl DeleteQuery {
             Err(Error::refused(Code::Invalid, why.advise([Advice::other(&advice)])))
         };
 
+        let mut missing = Vec::new();
         for (key, selects_absent) in keys {
             let is_tag = async |measurement: Option<&Bytes>| {
                 let all = Self { measurement: measurement.cloned(), ..Self::all(&self.database) };
@@ -123,13 +144,27 @@ impl DeleteQuery {
                 }
             }
 
-            if selects_absent && !is_tag(own).await? && self.selects_series(client).await? {
-                return refuse(Explanation::new(format!(
-                    "no series has the tag {name:?}, so its condition holds for all of them"
-                )));
+            if selects_absent && !is_tag(own).await? {
+                missing.push(name);
             }
         }
-        Ok(())
+        if missing.is_empty() || !self.selects_series(client).await? {
+            return Ok(());
+        }
+
+        let keys: Vec<_> = missing.iter().map(|key| format!("{key:?}")).collect();
+        let casts: Vec<_> =
+            missing.iter().map(|key| shell_word(&format!("{key}::tag")).into_owned()).collect();
+        refuse(Explanation::with_remedy(
+            format!(
+                "no series has the tag {}, so its condition holds for all of them",
+                keys.join(" or ")
+            ),
+            format!(
+                "if the spelling is right, confirm it by giving the command {} as the key",
+                casts.join(" and ")
+            ),
+        ))
     }
 
     /// The tag keys whose test can select a series that lacks the tag, as `host != 'a'` does.

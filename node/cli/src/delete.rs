@@ -61,6 +61,7 @@ continues after an interruption, and prints the same report.
 
 The command refuses likely mistakes: a field in --tag or --not-tag, a condition that selects series
 although no series has its tag, and a --from such as 2024, which is nanoseconds and so means 1970.
+To confirm a key that no series has at present, write it as in --not-tag keep::tag=yes.
 If nothing matches, the command says so and succeeds.
 
 --json: database, deletion (its id), version and matched. With --dry-run, one object for each policy
@@ -154,7 +155,6 @@ pub(crate) async fn run(args: DeleteArgs, env: Env) -> Result<(), Fail> {
         ));
     }
     let mut query = selectors.query(database, env.clock.wall_ns())?;
-    let start = selectors.numeric_start();
     if let Some(series) = series {
         let narrow = async |client: &Client| series::narrow(client, query, series).await;
         query = procedure.connect.with(&env, narrow).await?;
@@ -162,15 +162,14 @@ pub(crate) async fn run(args: DeleteArgs, env: Env) -> Result<(), Fail> {
         procedure.check_not_everything(selectors, "delete")?;
     }
     let work = async |client: &Client| client.admin().delete(&query).await;
-    procedure.run(&env, &query, RemovalKind::Values { start }, work).await
+    procedure.run(&env, &query, RemovalKind::Values(selectors), work).await
 }
 
 /// What a command does with the values that it selects.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RemovalKind {
-    /// It deletes them. `start` is the first time, if that was given as a bare number other than
-    /// zero.
-    Values { start: Option<i64> },
+#[derive(Clone, Copy)]
+enum RemovalKind<'a> {
+    /// It deletes them. The options that have selected them are checked for slips.
+    Values(&'a SelectorFlags),
     /// It also drops the types of their fields, which has an effect even without values.
     Drop,
 }
@@ -192,10 +191,10 @@ impl ExecutionFlags {
         &self,
         env: &Env,
         query: &DeleteQuery,
-        removal: RemovalKind,
+        removal: RemovalKind<'_>,
         work: impl AsyncFnOnce(&Client) -> Result<Deleted, quorate_client::Error>,
     ) -> Result<(), Fail> {
-        let is_drop = removal == RemovalKind::Drop;
+        let is_drop = matches!(removal, RemovalKind::Drop);
         let what = if is_drop { describe::dropped(query) } else { describe::values(query) };
 
         let all = async |client: &Client| {
@@ -204,8 +203,8 @@ impl ExecutionFlags {
                 if is_drop { drop::check_policy(map, query) } else { Ok(()) }
             };
             resolve(client, &query.database, Level::Quorum, check).await?;
-            if let RemovalKind::Values { start } = removal {
-                check_slips(client, query, start).await?;
+            if let RemovalKind::Values(selectors) = removal {
+                check_slips(client, query, selectors).await?;
             }
 
             if self.dry_run {
@@ -294,9 +293,13 @@ fn check_names(map: &ClusterMap, query: &DeleteQuery) -> Result<(), Fail> {
 }
 
 /// Refuses tags and a start that the user cannot have meant.
-async fn check_slips(client: &Client, query: &DeleteQuery, start: Option<i64>) -> Result<(), Fail> {
-    query.check_tag_keys(client).await?;
-    if let Some(start) = start
+async fn check_slips(
+    client: &Client,
+    query: &DeleteQuery,
+    selectors: &SelectorFlags,
+) -> Result<(), Fail> {
+    query.check_tag_keys_except(client, &selectors.scope.confirmed_keys()).await?;
+    if let Some(start) = selectors.numeric_start()
         && query.reaches_from_epoch_beyond_1970(client).await?
     {
         return Err(Fail::failed(format!(

@@ -64,6 +64,7 @@ fn a_field_or_a_mistyped_key_is_not_taken_for_a_tag() {
             ("--measurement cpu --not-tag v=1 --yes", "\"v\" is a field"),
             ("--not-tag host=a", "\"host\" is a field of \"job\""),
             ("--not-tag hots=a --dry-run", "no series has the tag \"hots\""),
+            ("--not-tag host::tag=a --not-tag keep=yes", "keep::tag"),
             ("--tag host=a --tag hots=~.*", "no series has the tag \"hots\""),
         ] {
             let arguments: Vec<_> = ["delete", "m"].into_iter().chain(options.split(' ')).collect();
@@ -92,6 +93,14 @@ fn a_field_or_a_mistyped_key_is_not_taken_for_a_tag() {
         let misspelt = ["ql", "m", "DELETE WHERE hots != 'a'", "--yes"];
         refused(&cluster, &misspelt, "has the tag \"hots\"").await;
         assert_eq!(points(&cluster, "autogen").await, 2);
+
+        // A confirmed key needs no series that has it, and spares those that get it later.
+        let job = "delete m --not-tag keep::tag=yes";
+        script(&cluster, job).await;
+        assert_eq!(points(&cluster, "autogen").await, 0);
+        write(&cluster, "cpu,keep=yes v=1 1\ncpu v=1 1\n").await.unwrap();
+        script(&cluster, job).await;
+        assert_eq!(points(&cluster, "autogen").await, 1);
     });
 }
 

@@ -3,11 +3,18 @@
 //! Invariants: a statement that selects no value is never refused here. A check fails if it cannot
 //! read the data that it needs.
 
+use std::collections::HashSet;
+
 use quorate_client::{Client, admin::DeleteQuery};
 use quorate_protocol::{map::Database, select::Condition, shell};
 
 use super::CheckedDeletion;
-use crate::{ast::Expr, error::Error, source};
+use crate::{
+    Name,
+    ast::{Cast, Expr},
+    error::Error,
+    source,
+};
 
 /// Refuses a deletion whose start lies in 1970 only because `time` has no unit or is a bare
 /// duration, if it would also delete later points. The author probably meant a date.
@@ -30,26 +37,42 @@ pub(super) async fn check_start(
 }
 
 /// Refuses a deletion that selects series because they lack a tag which no series of its
-/// measurements has. Such a key is probably misspelt.
+/// measurements has. Such a key is probably misspelt, unless `condition` confirms it with `::tag`.
 pub(super) async fn check_tag_keys(
     client: &Client,
     deletion: &CheckedDeletion,
+    condition: Option<&Expr>,
 ) -> Result<(), Error> {
+    let mut confirmed = HashSet::new();
+    let mut unvisited = Vec::from_iter(condition);
+    while let Some(expr) = unvisited.pop() {
+        if let Expr::Name { name, cast: Some(Cast::Tag) } = expr {
+            confirmed.insert(name.as_bytes());
+        }
+        unvisited.extend(expr.children());
+    }
+
     let query = &deletion.query;
+    let mut missing = Vec::new();
     for key in query.keys_that_select_by_absence() {
         let with_tag = DeleteQuery::all(&query.database).condition(!Condition::tag(&key, ""));
-        if !selects_values(client, deletion, &with_tag).await?
-            && selects_values(client, deletion, query).await?
-        {
-            return Err(Error::statement(format!(
-                "nothing was deleted: no series of these measurements has the tag {:?}, so its \
-                 condition holds for all of them. SHOW TAG KEYS lists the tags. To delete from \
-                 all series, leave that condition out",
-                String::from_utf8_lossy(&key)
-            )));
+        if !confirmed.contains(&key[..]) && !selects_values(client, deletion, &with_tag).await? {
+            missing.push(String::from_utf8_lossy(&key).into_owned());
         }
     }
-    Ok(())
+    if missing.is_empty() || !selects_values(client, deletion, query).await? {
+        return Ok(());
+    }
+
+    let keys: Vec<_> = missing.iter().map(|key| format!("{key:?}")).collect();
+    let casts: Vec<_> = missing.iter().map(|key| format!("{}::tag", Name(key))).collect();
+    Err(Error::statement(format!(
+        "nothing was deleted: no series of these measurements has the tag {}, so its condition \
+         holds for all of them. SHOW TAG KEYS lists the tags. If the spelling is right, confirm \
+         it by writing {} in the condition",
+        keys.join(" or "),
+        casts.join(" and ")
+    )))
 }
 
 /// Refuses a deletion from all policies if its request names the policy `named`, and another one

@@ -150,7 +150,7 @@ impl<'a> RewriteConsole<'a> {
                 for field in selectors.filter.iter().flat_map(Condition::fields) {
                     check_names(&client.map(), &query.clone().field(field))?;
                 }
-                check_slips(client, &query, selectors.numeric_start()).await?;
+                check_slips(client, &query, selectors).await?;
             } else {
                 tell(&format!(
                     "continuing an unfinished run, which may have changed values; all are saved in {}",

@@ -3,6 +3,7 @@
 //!
 //! Invariant: all these commands select the same series for the same options.
 
+use bytes::Bytes;
 use clap::Args;
 use quorate_cli_hot::query::zone::{Moment, Zone, parse_moment, parse_zone};
 use quorate_client::{Query, read::Condition};
@@ -13,7 +14,7 @@ use quorate_protocol::{
     shell,
 };
 
-use super::tags::parse_tag;
+use super::tags::{confirmed_key, parse_tag};
 use crate::{connect::database, export::node_id, fail::Fail, tell};
 
 pub(crate) const NO_NEGATION: &str =
@@ -50,6 +51,11 @@ impl Scope {
         self.tag.iter().chain(&self.not_tag).any(|tag| tag.key.ends_with(b"!"))
     }
 
+    /// The keys that were given as `KEY::tag`.
+    pub(crate) fn confirmed_keys(&self) -> Vec<Bytes> {
+        self.tag.iter().chain(&self.not_tag).filter_map(confirmed_key).collect()
+    }
+
     /// The start of the time range, if it was given as a bare number.
     pub(crate) fn numeric_start(&self) -> Option<i64> {
         self.from?.number
@@ -57,9 +63,13 @@ impl Scope {
 
     /// The query for these series and times.
     pub(crate) fn query(&self, database: &str, now: u64) -> Query {
-        let excluded = self.not_tag.iter().map(|tag| !Condition::from(tag.clone()));
+        let plain = |tag: &TagMatch| TagMatch {
+            key: confirmed_key(tag).unwrap_or_else(|| tag.key.clone()),
+            ..tag.clone()
+        };
+        let excluded = self.not_tag.iter().map(|tag| !Condition::from(plain(tag)));
         Query {
-            tags: self.tag.clone(),
+            tags: self.tag.iter().map(plain).collect(),
             condition: excluded.reduce(Condition::and),
             from: self.from.map_or(i64::MIN, |time| self.tz.resolve(time, now)),
             to: self.to.map_or(i64::MAX, |time| self.tz.resolve(time, now)),

@@ -6,6 +6,9 @@ use bytes::Bytes;
 use quorate_protocol::pattern::compile;
 use quorate_protocol::{message::TagMatch, shell};
 
+/// After a key, this says that the key is meant as a tag, as it does in InfluxQL.
+const CONFIRMATION: &str = "::tag";
+
 /// Reads `K=V`, `K=A|B` or `K=~RE`. A backslash before `|` makes it part of the value.
 pub(crate) fn parse_tag(text: &str) -> Result<TagMatch, String> {
     let wrong = || format!("{text:?} is not a condition: use KEY=VALUE, KEY=A|B or KEY=~REGEX");
@@ -25,6 +28,12 @@ pub(crate) fn parse_tag(text: &str) -> Result<TagMatch, String> {
     Ok(TagMatch { key, values, pattern: None })
 }
 
+/// The key of a condition that was written as `KEY::tag`, without that ending.
+pub(crate) fn confirmed_key(tag: &TagMatch) -> Option<Bytes> {
+    let key = tag.key.strip_suffix(CONFIRMATION.as_bytes()).filter(|key| !key.is_empty())?;
+    Some(tag.key.slice_ref(key))
+}
+
 /// A flag with its value as a shell needs them, after a space.
 pub(crate) fn option(flag: &str, value: &str) -> String {
     format!(" {}", shell::option(flag, value))
@@ -38,7 +47,11 @@ pub(crate) fn tag_options(tags: &[TagMatch]) -> String {
 /// The inverse of [`parse_tag`]. A value that no list can have, such as the empty one, makes it a
 /// pattern.
 fn format_tag(tag: &TagMatch) -> String {
-    let key = String::from_utf8_lossy(&tag.key);
+    let mut key = String::from_utf8_lossy(&tag.key).into_owned();
+    if confirmed_key(tag).is_some() {
+        key += CONFIRMATION;
+    }
+
     if let Some(pattern) = &tag.pattern {
         return format!("{key}=~{pattern}");
     }
