@@ -11,6 +11,7 @@
 //! - `read_ahead` lets the scans of many measurements share reads.
 //! - `stretches` reads a few shards at a time, and ends a read of first or last rows early.
 //! - `lookup` asks the shards for the names that planning needs.
+//! - `retyping` plans a measurement again if its fields have other types than those of the rest.
 //! - `seed` finds the values with which `fill(previous, 30d)` begins.
 //! - `repeat` repeats the results of a call with `IGNORING`, and `occupied` keeps empty windows
 //!   from `INTO`.
@@ -39,6 +40,7 @@ mod rank;
 mod read_ahead;
 mod regroup;
 mod repeat;
+mod retyping;
 mod scan;
 mod seed;
 mod shape;
@@ -64,6 +66,7 @@ use self::{
     occupied::OccupiedRows,
     piece::{GroupTagValues, PieceStream, QueryExecution},
     read_ahead::ReadAheadSource,
+    retyping::MeasurementPlanner,
     stage::StageOperator,
     typed_parts::TypedParts,
 };
@@ -72,7 +75,7 @@ use crate::{
     ast::{Order, Select},
     error::Error,
     limits::{Budget, Held},
-    plan::{FieldTypesByName, PlanContext, PlannerLookups, SelectPlan},
+    plan::{PlanContext, PlannerLookups, SelectPlan},
     result::{Chunk, Chunks, Series},
     source::Source,
     zone::Tz,
@@ -134,7 +137,10 @@ fn begin(
 /// another.
 struct AnswerProducer {
     execution: Arc<QueryExecution>,
+    /// The plan of the current measurement.
     plan: Arc<SelectPlan>,
+    /// Supplies that plan. The plans of one answer all have the same columns.
+    planner: MeasurementPlanner,
     columns: Arc<[String]>,
     measurements: Box<dyn Iterator<Item = Bytes> + Send>,
     /// The name of the measurement that is being answered, and the running root of its tree.
@@ -161,7 +167,7 @@ impl AnswerProducer {
     /// turns out to be outdated, the statement starts again before it has returned anything.
     async fn start(
         execution: &Arc<QueryExecution>,
-        select: &Select,
+        select: &Arc<Select>,
         context: &Context,
     ) -> Result<Self, Error> {
         let map = execution.source.map();
@@ -187,16 +193,18 @@ impl AnswerProducer {
     /// Plans the statement with `map`, and computes its first chunk.
     async fn plan_and_start(
         execution: &Arc<QueryExecution>,
-        map: &ClusterMap,
-        select: &Select,
+        map: &Arc<ClusterMap>,
+        select: &Arc<Select>,
         context: &Context,
     ) -> Result<Self, Error> {
-        let kinds = FieldTypesByName::new();
-        let setting = plan_context(execution, map, context, &kinds);
-        let plan =
-            Arc::new(plan(execution, select, setting, &mut PlannerLookups::default()).await?);
+        let setting = plan_context(execution, map, context);
+        let mut lookups = PlannerLookups::default();
+        let plan = Arc::new(plan(execution, select, setting, &mut lookups).await?);
+        let planner = MeasurementPlanner::new(&plan, select, map, context, lookups);
+
         let measurements = plan.measurements().clone();
         let mut answer = Self::new(execution, plan, measurements, select);
+        answer.planner = planner;
         answer.shares_chunks = context.shares_chunks;
         answer.first = answer.next().await?;
         Ok(answer)
@@ -217,6 +225,7 @@ impl AnswerProducer {
         let zone = select.zone;
         Self {
             execution,
+            planner: MeasurementPlanner::fixed(Arc::clone(&plan)),
             plan,
             columns,
             measurements,
@@ -290,6 +299,9 @@ impl AnswerProducer {
             self.current = None;
             self.series = None;
             let Some(name) = self.measurements.next() else { return Ok(None) };
+            // Box this large future, because the enclosing one is created for every chunk.
+            self.plan = Box::pin(self.planner.plan(&self.execution, &name)).await?;
+
             let stage =
                 StageOperator::new(self.plan.tree(&name)?, 0, self.shares_chunks, &self.execution);
             let rows: Box<dyn PieceStream> = match self.plan.occupancy_tree(&name)? {
@@ -309,13 +321,12 @@ fn plan_context<'a>(
     execution: &'a QueryExecution,
     map: &'a ClusterMap,
     context: &'a Context,
-    kinds: &'a FieldTypesByName,
 ) -> PlanContext<'a> {
     let database = context.database.as_deref();
     let policy = context.policy.as_deref();
     let Context { level, now, .. } = *context;
     let fill_floor = execution.source.look_back_floor();
-    PlanContext { map, database, policy, level, now, fill_floor, budget: &execution.budget, kinds }
+    PlanContext { map, database, policy, level, now, fill_floor, budget: &execution.budget }
 }
 
 /// Plans a statement. To expand regular expressions and wildcards, planning may have to ask the

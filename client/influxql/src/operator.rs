@@ -49,7 +49,7 @@ impl From<ArithmeticOverflow> for Error {
     }
 }
 
-const fn is_number(kind: FieldType) -> bool {
+pub(crate) const fn is_number(kind: FieldType) -> bool {
     matches!(kind, FieldType::Float | FieldType::Integer | FieldType::Unsigned)
 }
 

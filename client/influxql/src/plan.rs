@@ -15,7 +15,8 @@
 // `calendar` for GROUP BY, and `columns`, `outputs` and `call` for the select list. `build` uses
 // `input`, which uses `condition`, `tags` and `inline`, and `seed` for `fill(previous, 30d)`. Both
 // use `call_rows`, `shift` and `ignoring` for the clauses of a call. `ranking` checks ORDER BY a
-// value. `empty_windows` and `occupancy` decide which windows a subquery or INTO has.
+// value. `empty_windows` and `occupancy` decide which windows a subquery or INTO has, and
+// `first_window` where those of INTO begin. `kinds` handles fields whose types differ.
 
 mod absent;
 mod allowance;
@@ -31,6 +32,7 @@ mod doubtful_clauses;
 mod empty_windows;
 mod expand;
 pub(crate) mod field_condition;
+mod first_window;
 mod grouping;
 mod ignoring;
 mod inline;
@@ -61,9 +63,18 @@ use quorate_client::Level;
 use quorate_protocol::{map::ClusterMap, select::Condition};
 
 pub(crate) use self::{
-    calendar::MonthWindows, call::least_windows, dates::check_date_parts, grouping::grid,
-    kinds::FieldTypesByName, lookups::PlannerLookups, lower::is_scalar, ranking::SeriesRanking,
-    resolve::SelectPlan, shift::ShiftStep, time::is_time,
+    calendar::MonthWindows,
+    call::least_windows,
+    dates::check_date_parts,
+    first_window::FirstWindow,
+    grouping::grid,
+    kinds::{OwnTypes, Retyping},
+    lookups::PlannerLookups,
+    lower::is_scalar,
+    ranking::SeriesRanking,
+    resolve::SelectPlan,
+    shift::ShiftStep,
+    time::is_time,
 };
 use self::{
     condition::{PushdownSplit, WhereConjunct},
@@ -91,9 +102,6 @@ pub(crate) struct PlanContext<'a> {
     /// The time before which `fill(previous, 30d)` must not look, if the source has set one.
     pub(crate) fill_floor: Option<i64>,
     pub(crate) budget: &'a Budget,
-    /// The types in which certain stored fields are read. Any other field is read in the preferred
-    /// type among its measurements.
-    pub(crate) kinds: &'a FieldTypesByName,
 }
 
 /// The maximum size of the condition of a `SHOW` in a request.

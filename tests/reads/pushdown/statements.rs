@@ -46,7 +46,7 @@ async fn requests(world: &World, limits: &Limits, reference: &Engine, text: &str
 }
 
 /// Three points of each of 300 sensors. Names sort differently once they are escaped, some begin
-/// with others, some series have no tags, and the measurements have three sets of fields.
+/// with others, some series have no tags, and the measurements have four sets of fields.
 fn sensors() -> Vec<Point> {
     let reading = |n: i64| {
         let sensor = n / 3;
@@ -59,6 +59,7 @@ fn sensors() -> Vec<Point> {
         point = match sensor % 5 {
             0 => point.field("value", n),
             1 => point.field("value", n as f64 / 4.0).field("name", "a sensor"),
+            2 if suffix != "-" => point.field("value", format!("state {n}")),
             _ => point.field("value", n as f64 / 4.0),
         };
         point.at(EPOCH - HOUR + step).unwrap()

@@ -14,14 +14,14 @@ use quorate_protocol::select::Listed;
 use tokio::time::Instant;
 
 use self::{reads::ExplainedRead, tally::TallyingSource};
-use super::{begin, plan, plan_context};
+use super::{begin, plan, plan_context, retyping::MeasurementPlanner};
 use crate::{
     Context,
     admin::Explain,
     ast::Select,
     error::Error,
     limits::Budget,
-    plan::{FieldTypesByName, PlannerLookups},
+    plan::PlannerLookups,
     result::Chunk,
     show::catalog::{list, texts},
     source::Source,
@@ -51,18 +51,17 @@ pub(crate) async fn explain(
 /// Describes the reads of a statement.
 async fn describe_plan(
     source: Arc<dyn Source>,
-    select: &Select,
+    select: &Arc<Select>,
     context: &Context,
     budget: &Budget,
 ) -> Result<Vec<String>, Error> {
     source.confirm(context.level).await?;
     let execution = begin(Arc::clone(&source), select, context, budget.clone());
     let map = source.map();
-    let kinds = FieldTypesByName::new();
     let mut lookups = PlannerLookups::default();
-    let plan =
-        plan(&execution, select, plan_context(&execution, &map, context, &kinds), &mut lookups)
-            .await?;
+    let setting = plan_context(&execution, &map, context);
+    let plan = Arc::new(plan(&execution, select, setting, &mut lookups).await?);
+    let mut planner = MeasurementPlanner::new(&plan, select, &map, context, lookups);
 
     let mut lines = vec![format!("NUMBER OF MEASUREMENTS: {}", plan.measurements().len())];
     if let Some(ranking) = &select.ranking {
@@ -80,7 +79,8 @@ async fn describe_plan(
 
     let mut described = 0;
     for name in plan.measurements() {
-        let reads = reads::of(&plan.tree(name)?, &map, &source, budget);
+        let own = planner.plan(&execution, name).await?;
+        let reads = reads::of(&own.tree(name)?, &map, &source, budget);
         for read in reads {
             if described == MAX_DESCRIBED_READS {
                 lines.extend([

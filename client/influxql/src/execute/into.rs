@@ -3,7 +3,7 @@
 //! Invariants: with `:MEASUREMENT`, each measurement is read in its own types. `SELECT *` is
 //! refused before it writes if it would round or leave out values. Rows are written batch by batch
 //! as they are computed, so a statement that fails later may have written some. It fails before one
-//! of its rows replaces another.
+//! of its rows replaces another. A start relative to `now()` never cuts a stored window.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,19 +19,22 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-use super::{AnswerProducer, piece::QueryExecution, plan, plan_context, text};
+use super::{
+    AnswerProducer, piece::QueryExecution, plan, plan_context, retyping::MeasurementPlanner, text,
+};
 use crate::{
     Context, Name, WriteCounter,
     ast::{Expr, Input, Select, Target},
     column::Column,
     error::{Error, Limit},
+    format::write_time,
     into::{
         BATCH_BYTES, IntoBatchWriter, OriginSeries, collisions::CollisionCheck, filter_times, reply,
     },
-    plan::{FieldTypesByName, PlannerLookups, SelectPlan},
+    plan::{FirstWindow, PlanContext, PlannerLookups, SelectPlan},
     result::{Chunk, Series},
     source,
-    syntax::additions::CallClauses,
+    syntax::{SyntaxTreeSize, additions::CallClauses},
 };
 
 /// The memory overhead of a row in a batch, in bytes.
@@ -47,7 +50,7 @@ const LOST_GROUP_MESSAGE: &str = "INTO has left out the windows that lost points
 /// Runs the statement and writes its rows. Returns the reply with the number of written rows.
 pub(super) async fn write(
     execution: &Arc<QueryExecution>,
-    select: &Select,
+    select: &Arc<Select>,
     target: &Target,
     context: &Context,
     counter: &WriteCounter,
@@ -56,46 +59,39 @@ pub(super) async fn write(
     execution.source.confirm(context.level).await?;
 
     let map = execution.source.map();
+    let setting = plan_context(execution, &map, context);
+    let mut select = Arc::clone(select);
+    let mut first_time = i64::MIN;
+    let mut copy_held = execution.budget.hold();
+    if SelectPlan::may_cut_first_window(&select) {
+        copy_held.reserve(SyntaxTreeSize::of_select(&select).tree).await?;
+        first_time =
+            begin_with_whole_window(execution, Arc::make_mut(&mut select), setting).await?;
+    }
+    let select = &select;
+
     let mut lookups = PlannerLookups::default();
-    let none = FieldTypesByName::new();
-    let shared = Arc::new(
-        plan(execution, select, plan_context(execution, &map, context, &none), &mut lookups)
-            .await?,
-    );
+    let shared = Arc::new(plan(execution, select, setting, &mut lookups).await?);
 
     let database =
         source::database(&map, target.database.as_deref().or(context.database.as_deref()))?;
     let policy = source::policy(database, target.policy.as_deref().or(context.policy.as_deref()))?;
     counter.lock().reads_target = reads_measurement(select, policy.id, target, &map, context);
 
-    // With `:MEASUREMENT`, group the measurements by the types of their fields, so that each is
-    // copied in its own types.
-    let by_kinds = match target.measurement {
-        Some(_) => [(FieldTypesByName::new(), shared.measurements().clone())].into(),
-        None => shared.by_stored_kinds(),
-    };
-
     // These are the computed columns that the target may already hold as floats.
     let floats = match (shared.has_calls(), lookups.narrows_sources()) {
         // Any column may have been written as floats before, because of a measurement that has no
         // points in this time range.
         (true, true) => shared.names.iter().collect(),
-        (true, false) => shared.float_columns(),
+        (true, false) => shared.float_columns().collect(),
         (false, _) => BTreeSet::new(),
     };
 
-    // Plan each set of measurements with its own field types. If the statement cannot take those
-    // types, such as strings in `mean(value)`, use the plan of a plain `SELECT`.
-    let mut plan_for = |kinds: &FieldTypesByName| {
-        let own = (!kinds.is_empty()).then(|| {
-            SelectPlan::new(select, plan_context(execution, &map, context, kinds), &mut lookups)
-        });
-        own.and_then(Result::ok).map_or_else(|| Arc::clone(&shared), Arc::new)
-    };
-
+    let mut planner = MeasurementPlanner::new(&shared, select, &map, context, lookups);
     if select.fields.iter().any(|field| matches!(field.expr, Expr::Wildcard(_) | Expr::Regex(_))) {
-        for (kinds, measurements) in &by_kinds {
-            check_exact(&plan_for(kinds), measurements)?;
+        for name in shared.measurements() {
+            let plan = planner.plan(execution, name).await?;
+            check_exact(&plan, name)?;
             execution.budget.pause().await;
         }
     }
@@ -135,6 +131,11 @@ pub(super) async fn write(
         collisions.begin_source();
         let mut first_kinds = BTreeMap::new();
         while let Some(mut chunk) = answer.next().await? {
+            drop_rows_before(first_time, &mut chunk);
+            if chunk.is_empty() {
+                continue;
+            }
+
             let origin = answer.origin();
             let name =
                 target.measurement.as_ref().map_or(&origin.measurement[..], String::as_bytes);
@@ -181,35 +182,78 @@ pub(super) async fn write(
         Ok(Ok(()))
     };
 
-    for (kinds, measurements) in by_kinds {
-        let plan = plan_for(&kinds);
-        execution.read_ahead.begin(shared.measurements().iter()).await;
-        for name in measurements.into_iter().filter(|name| execution.source.copies(name)) {
-            match copy(AnswerProducer::new(
-                execution,
-                Arc::clone(&plan),
-                [name.clone()].into(),
-                select,
-            ))
-            .await
-            {
-                // A failed write ends the statement, because its batch may have held rows of other
-                // measurements too.
-                Ok(written) => written?,
-                Err(
-                    error @ (Error::Statement(_)
-                    | Error::Limit { limit: Limit::Series | Limit::Memory, .. }),
-                ) => {
-                    execution.source.skip_failed(&name, error)?;
-                }
-                Err(error) => return Err(error),
+    for name in shared.measurements() {
+        if !execution.source.copies(name) {
+            continue;
+        }
+
+        let copied = match planner.plan(execution, name).await {
+            Ok(plan) => {
+                copy(AnswerProducer::new(execution, plan, [name.clone()].into(), select)).await
             }
+            Err(error) => Err(error),
+        };
+        match copied {
+            // A failed write ends the statement, because its batch may have held rows of other
+            // measurements too.
+            Ok(written) => written?,
+            Err(
+                error @ (Error::Statement(_)
+                | Error::Limit { limit: Limit::Series | Limit::Memory, .. }),
+            ) => {
+                execution.source.skip_failed(name, error)?;
+            }
+            Err(error) => return Err(error),
         }
     }
 
     store(writer.finish()).await?;
     let written = counter.lock().rows;
     Ok(reply(written))
+}
+
+/// Moves the starts that are relative to `now()` to the boundaries of windows. Returns the time of
+/// the first row that may be stored.
+async fn begin_with_whole_window(
+    execution: &QueryExecution,
+    select: &mut Select,
+    setting: PlanContext<'_>,
+) -> Result<i64, Error> {
+    let as_written = plan(execution, select, setting, &mut PlannerLookups::default()).await?;
+    let Some(FirstWindow { start, follows_loss }) =
+        as_written.move_relative_starts(select, setting)?
+    else {
+        return Ok(i64::MIN);
+    };
+
+    if follows_loss {
+        let mut until = Vec::new();
+        if start > i64::MIN {
+            until.extend_from_slice(b" before ");
+            write_time(&mut until, start, select.zone);
+        }
+        execution.messages.put(format!(
+            "INTO has left out the first windows{}, because a shard group of their source is gone, \
+             and a partial result would replace a complete one. A range that begins at a fixed \
+             time stores them anyway",
+            text(&until)
+        ));
+    }
+    Ok(start)
+}
+
+/// Removes the rows of a chunk that lie before `first_time`.
+fn drop_rows_before(first_time: i64, chunk: &mut Chunk) {
+    let Some(times) = &mut chunk.times else { return };
+    if times.iter().all(|time| *time >= first_time) {
+        return;
+    }
+
+    let kept: Vec<_> = (0..times.len()).filter(|row| times[*row] >= first_time).collect();
+    times.retain(|time| *time >= first_time);
+    for column in &mut chunk.columns {
+        *column = column.take(&kept);
+    }
 }
 
 /// Whether a statement or one of its subqueries reads a measurement of the target. `policy` is the
@@ -258,10 +302,8 @@ impl AnswerProducer {
 }
 
 /// Refuses a copy that would put fields of different types into one field.
-fn check_exact(plan: &SelectPlan, measurements: &BTreeSet<Bytes>) -> Result<(), Error> {
-    let Some((measurement, field, kind)) = plan.converted_column(measurements) else {
-        return Ok(());
-    };
+fn check_exact(plan: &SelectPlan, measurement: &Bytes) -> Result<(), Error> {
+    let Some((field, kind)) = plan.converted_column(measurement) else { return Ok(()) };
     Err(Error::statement(format!(
         "INTO cannot copy the field {field:?} exactly: it has the type {} in {:?}, and another \
          type in another source. Copy each source separately, as INTO :MEASUREMENT does, or name \

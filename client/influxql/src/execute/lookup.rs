@@ -4,13 +4,13 @@
 //! Invariant: an answer includes the names of all points that were acknowledged before the
 //! statement began, as far as a read at the statement's consistency level sees those points.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::Query;
 use quorate_protocol::{
-    map::{ClusterMap, Schema},
+    map::{ClusterMap, Measurement, Schema},
     point::key::{measurement_of, unescape_measurement, unescape_tag},
     select::{Grid, Listed},
 };
@@ -39,7 +39,7 @@ pub(super) async fn answer(
     let mut names = BTreeSet::new();
     for lookup in &open {
         if let LookupKind::TagKeys(measurements) = &lookup.wanted {
-            names.extend(measurements.iter().cloned());
+            names.extend(measurements.iter().map(|measurement| measurement.name.clone()));
         }
     }
     execution.read_ahead.begin(names.iter()).await;
@@ -142,11 +142,12 @@ async fn measurements(
 async fn tag_keys(
     execution: &QueryExecution,
     query: &Query,
-    measurements: &[Bytes],
+    measurements: &[Arc<Measurement>],
     found: &mut FoundNames,
 ) -> Result<(), Error> {
     // Shared reads expect the measurements in the order of the statement's answer.
-    let mut measurements: Vec<_> = measurements.iter().collect();
+    let mut measurements: Vec<_> =
+        measurements.iter().map(|measurement| &measurement.name).collect();
     if execution.descending {
         measurements.reverse();
     }

@@ -10,6 +10,7 @@ use quorate_protocol::schema::FieldType;
 use super::{
     allowance::{NAME_BYTES, PlanningAllowance},
     grouping::is_pattern,
+    kinds::OwnTypes,
     lower::check_choices,
     refuse,
     scope::{NameRole, SelectScope},
@@ -176,9 +177,12 @@ impl ExpandedColumns {
         };
         allowance.spend(scope.columns.len() / 4)?;
         let prefix = call.alias.clone().unwrap_or_else(|| name_of(&call.expr));
-        for (name, role) in &scope.columns {
-            if matches!(role, NameRole::Field(kind) if takes(*kind) && !is_hidden(name, *kind))
-                && matches(pattern, name, *role, allowance)?
+        for (name, shared) in scope.columns.iter() {
+            // All series of an answer have the same columns, whereas each target has its own.
+            let retyped = scope.retyped.get(name).filter(|_| scope.types == OwnTypes::All);
+            let role = retyped.map_or(*shared, |retyped| NameRole::Field(retyped.own));
+            if matches!(role, NameRole::Field(kind) if takes(kind) && !is_hidden(name, kind))
+                && matches(pattern, name, role, allowance)?
             {
                 let expr = with_argument(&call.expr, name);
                 self.push(Field { expr, alias: Some(format!("{prefix}_{name}")) }, allowance)?;

@@ -157,10 +157,9 @@ impl WildcardExpansion<'_> {
     pub(super) fn tag_keys(
         &mut self,
         base_query: &Query,
-        measurements: &[Arc<Measurement>],
+        measurements: &Arc<[Arc<Measurement>]>,
     ) -> Result<&BTreeSet<Bytes>, Error> {
-        let names = measurements.iter().map(|measurement| measurement.name.clone()).collect();
-        self.ask(base_query.clone(), LookupKind::TagKeys(names))
+        self.ask(base_query.clone(), LookupKind::TagKeys(Arc::clone(measurements)))
     }
 
     /// Returns how many columns the wildcards and patterns of the select list expand to in a

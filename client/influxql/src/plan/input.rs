@@ -293,6 +293,7 @@ impl BranchInput<'_> {
             let dimension = dimensions.get(&variable.name).copied().map(ColumnSlot::Dimension);
             let column = columns
                 .get(&variable.name)
+                .filter(|_| !scope.skips_own_type(variable))
                 .and_then(|position| column_slot(variable, inner, *position));
             match variable.role {
                 NameRole::Field(_) => column,

@@ -5,10 +5,11 @@
 //!
 //! Invariant: an answer never changes, so all plans of one statement see the same names.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use quorate_client::Query;
+use quorate_protocol::map::Measurement;
 
 use super::allowance::NAME_BYTES;
 use crate::{
@@ -23,7 +24,7 @@ pub(crate) enum LookupKind {
     /// The measurements that match. Those that no shard of the query holds may be left out.
     Measurements(Pattern),
     /// The tag keys that these measurements have in the shards of the query.
-    TagKeys(Vec<Bytes>),
+    TagKeys(Arc<[Arc<Measurement>]>),
     /// The fields of this measurement of which the query selects a value.
     Fields(Bytes),
 }

@@ -90,7 +90,7 @@ impl SelectPlan {
         self.series = Page::default();
     }
 
-    fn subqueries(&self) -> impl Iterator<Item = &Self> {
+    pub(super) fn subqueries(&self) -> impl Iterator<Item = &Self> {
         self.scope.origins.iter().filter_map(|origin| match origin {
             RowOrigin::Subquery(inner) => Some(&**inner),
             RowOrigin::Stored(..) => None,

@@ -22,12 +22,13 @@ use super::{
     empty_windows::{EmptyWindows, RowDestination},
     expand::WildcardExpansion,
     grouping::{self, GroupByWindows, is_pattern},
+    kinds::Retyping,
     lookups::PlannerLookups,
     missing_values,
     outputs::{OutputContext, SelectOutputs},
     ranking::{RankingCandidates, SeriesRanking},
     refuse,
-    scope::{NameRole, SelectScope},
+    scope::{NameRole, RowOrigin, SelectScope},
     seed,
     time::{self, ALWAYS, StatementClock, intersect},
 };
@@ -105,12 +106,33 @@ struct InheritedSettings<'a> {
     windows: Option<GroupByWindows>,
     descending: bool,
     allowance: &'a PlanningAllowance,
+    /// Set if the plan is for one measurement, in its own types.
+    retyping: Option<Retyping<'a>>,
 }
 
 impl SelectPlan {
     /// Plans a statement. The result is valid only if none of the `lookups` is open afterwards.
     pub(crate) fn new(
         select: &Select,
+        setting: PlanContext<'_>,
+        lookups: &mut PlannerLookups,
+    ) -> Result<Self, Error> {
+        Self::outermost(select, None, setting, lookups)
+    }
+
+    /// Like [`Self::new`], for one measurement of a shared plan, in that measurement's own types.
+    pub(crate) fn retyped(
+        select: &Select,
+        retyping: Retyping<'_>,
+        setting: PlanContext<'_>,
+        lookups: &mut PlannerLookups,
+    ) -> Result<Self, Error> {
+        Self::outermost(select, Some(retyping), setting, lookups)
+    }
+
+    fn outermost(
+        select: &Select,
+        retyping: Option<Retyping<'_>>,
         setting: PlanContext<'_>,
         lookups: &mut PlannerLookups,
     ) -> Result<Self, Error> {
@@ -131,6 +153,7 @@ impl SelectPlan {
             windows: None,
             descending,
             allowance: &allowance,
+            retyping,
         };
         let destination =
             if select.into.is_some() { RowDestination::Stored } else { RowDestination::Shown };
@@ -236,9 +259,15 @@ impl SelectPlan {
         // An answer and a copy show a field apart from the tag of its name. An outer statement
         // refers to both by that name.
         let are_exact = !outer.is_subquery || outer.is_stored;
-        let columns =
+        let mut columns =
             ExpandedColumns::new(&select.fields, &scope, is_grouped, are_exact, outer.allowance)?;
         outer.allowance.spend(COLUMN_COST * (columns.fields.len() + tags.len()))?;
+
+        let names = columns.names();
+        if let Some(Retyping { shared, .. }) = outer.retyping {
+            let has_one_call = shared.outputs.calls.len() == 1;
+            scope.fit_columns(&mut columns.fields, has_one_call, windows, outer.allowance)?;
+        }
 
         let output_context = OutputContext {
             scope: &scope,
@@ -256,8 +285,6 @@ impl SelectPlan {
             seed::check(&outputs, windows, outer.descending)?;
         }
 
-        let names = columns.names();
-
         let candidates = RankingCandidates {
             fields: &columns.fields,
             names: &names,
@@ -266,8 +293,11 @@ impl SelectPlan {
         };
         // A wildcard that finds no field leaves no columns, and the answer is then empty.
         let ranking = select.ranking.as_ref().filter(|_| !names.is_empty());
-        let ranking =
-            ranking.map(|key| SeriesRanking::new(key, select, &candidates)).transpose()?;
+        let ranking = match outer.retyping {
+            // A series of strings or booleans ranks as one without a value.
+            Some(retyping) => retyping.shared.ranking,
+            None => ranking.map(|key| SeriesRanking::new(key, select, &candidates)).transpose()?,
+        };
 
         let is_tag =
             |column: &usize| !matches!(outputs.roles.get(*column), Some(NameRole::Field(_)));
@@ -312,6 +342,25 @@ impl SelectPlan {
         inherited: &InheritedSettings<'_>,
         call_rows: &mut [CallRows],
     ) -> Result<SelectScope, Error> {
+        let mut scope = match inherited.retyping {
+            Some(retyping) => Self::retyped_sources(expansion, inherited, retyping)?,
+            None => Self::sources(expansion, inherited, call_rows)?,
+        };
+
+        for rows in call_rows.iter_mut() {
+            rows.resolve(&mut scope, expansion)?;
+        }
+        scope
+            .add_offsets(call_rows.iter().filter_map(|rows| Some(rows.shift?.approximate_nanos())));
+        Ok(scope)
+    }
+
+    /// Finds the measurements that `FROM` names, and plans its subqueries.
+    fn sources(
+        expansion: &mut WildcardExpansion<'_>,
+        inherited: &InheritedSettings<'_>,
+        call_rows: &[CallRows],
+    ) -> Result<SelectScope, Error> {
         let select = expansion.select;
         let setting = expansion.setting;
         let mut scope = SelectScope::default();
@@ -340,12 +389,41 @@ impl SelectPlan {
         if selects_tags(&select.fields) || select.group_by.iter().any(is_pattern) {
             scope.add_tag_keys(expansion)?;
         }
-
-        for rows in call_rows.iter_mut() {
-            rows.resolve(&mut scope, expansion)?;
-        }
-        scope
-            .add_offsets(call_rows.iter().filter_map(|rows| Some(rows.shift?.approximate_nanos())));
         Ok(scope)
+    }
+
+    /// Takes the sources from the shared plan, and plans its subqueries again.
+    fn retyped_sources(
+        expansion: &mut WildcardExpansion<'_>,
+        inherited: &InheritedSettings<'_>,
+        retyping: Retyping<'_>,
+    ) -> Result<SelectScope, Error> {
+        let mut origins = Vec::new();
+        for (input, origin) in expansion.select.from.iter().zip(&retyping.shared.scope.origins) {
+            match (input, origin) {
+                (_, RowOrigin::Stored(query, measurements)) => {
+                    origins.push(RowOrigin::Stored(query.clone(), Arc::clone(measurements)));
+                }
+                (Input::Subquery(inner), RowOrigin::Subquery(shared)) => {
+                    let inherited = InheritedSettings {
+                        times: inherited.times.clone(),
+                        reach: inherited.reach.clone(),
+                        retyping: Some(Retyping { shared, ..retyping }),
+                        ..*inherited
+                    };
+                    let plan = Self::resolve(
+                        inner,
+                        RowDestination::OuterStatement,
+                        &inherited,
+                        expansion.setting,
+                        expansion.lookups,
+                    )?;
+                    origins.push(RowOrigin::Subquery(Box::new(plan)));
+                }
+                // Each origin was made from its input, so they are of the same kind.
+                (Input::Measurement(_), RowOrigin::Subquery(_)) => {}
+            }
+        }
+        SelectScope::of_measurement(retyping, origins, inherited.allowance)
     }
 }

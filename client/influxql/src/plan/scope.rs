@@ -16,8 +16,15 @@ use quorate_client::Query;
 use quorate_protocol::{map::Measurement, schema::FieldType};
 
 use super::{
-    absent, allowance::NAME_BYTES, condition::WhereConjunct, expand::WildcardExpansion,
-    grouping::span, kinds::FieldTypesByName, refuse, resolve::SelectPlan, shared_names,
+    absent,
+    allowance::{NAME_BYTES, PlanningAllowance},
+    condition::WhereConjunct,
+    expand::WildcardExpansion,
+    grouping::span,
+    kinds::{OwnTypes, Retyped, Retyping},
+    refuse,
+    resolve::SelectPlan,
+    shared_names,
     time::intersect,
 };
 use crate::{
@@ -70,7 +77,7 @@ pub(super) struct ResolvedVariable {
 pub(super) enum RowOrigin {
     /// Measurements of one policy, ordered by name. The query names the database, the policy and
     /// the level.
-    Stored(Box<Query>, Vec<Arc<Measurement>>),
+    Stored(Box<Query>, Arc<[Arc<Measurement>]>),
     Subquery(Box<SelectPlan>),
 }
 
@@ -82,12 +89,13 @@ pub(super) struct SelectScope {
     pub(super) measurements: BTreeSet<Bytes>,
     /// The fields of measurements, and the columns of subqueries. The map includes every name that
     /// a wildcard expands to.
-    pub(super) columns: BTreeMap<String, NameRole>,
+    pub(super) columns: Arc<BTreeMap<String, NameRole>>,
     /// The measurements whose fields are not all in `columns`.
     unlisted: Vec<Arc<Measurement>>,
-    /// The types in which fields of those measurements are read, where these are not the stored
-    /// ones.
-    kinds: FieldTypesByName,
+    /// In the scope of one measurement, the names that do not have their type of `columns` there.
+    pub(super) retyped: BTreeMap<String, Retyped>,
+    /// The rule by which those names were chosen.
+    pub(super) types: OwnTypes,
     /// The tags that subqueries group by, and the tag keys of measurements if they were asked for.
     pub(super) tags: BTreeSet<String>,
     /// The time range for which tag keys were looked up, and all keys that the statement then knew.
@@ -99,6 +107,35 @@ pub(super) struct SelectScope {
 }
 
 impl SelectScope {
+    /// Returns the scope of a shared plan for one of its measurements, in that measurement's own
+    /// types. `origins` are the same sources, with the subqueries planned for that measurement.
+    pub(super) fn of_measurement(
+        retyping: Retyping<'_>,
+        origins: Vec<RowOrigin>,
+        allowance: &PlanningAllowance,
+    ) -> Result<Self, Error> {
+        let Retyping { shared, measurement, types } = retyping;
+        let shared = &shared.scope;
+        allowance.hold(QUERY_BYTES * origins.len())?;
+        allowance.hold_names(&shared.tags)?;
+
+        let mut scope = Self {
+            origins,
+            measurements: shared.measurements.get(measurement).into_iter().cloned().collect(),
+            columns: Arc::clone(&shared.columns),
+            unlisted: shared.unlisted.clone(),
+            retyped: BTreeMap::new(),
+            types,
+            tags: shared.tags.clone(),
+            listed_tags: shared.listed_tags.clone(),
+            extent: shared.extent.clone(),
+            overhang: shared.overhang,
+        };
+        scope.retyped = scope.retyped_names(measurement, types);
+        allowance.hold_names(scope.retyped.keys())?;
+        Ok(scope)
+    }
+
     /// Adds the measurements of one source. With `lists_all`, a wildcard or a regular expression
     /// needs all of their fields.
     pub(super) fn add_stored(
@@ -138,10 +175,6 @@ impl SelectScope {
 
             if listed.is_some() {
                 allowance.spend(FEW_FIELDS)?;
-                if self.unlisted.is_empty() {
-                    allowance.hold_names(setting.kinds.keys())?;
-                    self.kinds.clone_from(setting.kinds);
-                }
                 self.unlisted.push(Arc::clone(measurement));
             }
 
@@ -156,9 +189,8 @@ impl SelectScope {
                 }
 
                 let name = String::from_utf8_lossy(&field.name);
-                let role =
-                    NameRole::Field(setting.kinds.get(&*name).copied().unwrap_or(field.kind));
-                if let Some(known) = self.columns.get_mut(&*name) {
+                let role = NameRole::Field(field.kind);
+                if let Some(known) = Arc::make_mut(&mut self.columns).get_mut(&*name) {
                     *known = role.min(*known);
                 } else {
                     allowance.hold(NAME_BYTES + name.len())?;
@@ -169,7 +201,7 @@ impl SelectScope {
 
         let ends = policy.groups.first().zip(policy.groups.last());
         self.widen(ends.map(|(first, last)| first.start..last.end));
-        self.origins.push(RowOrigin::Stored(Box::new(query), measurements));
+        self.origins.push(RowOrigin::Stored(Box::new(query), measurements.into()));
         Ok(())
     }
 
@@ -288,10 +320,13 @@ impl SelectScope {
 
     /// The role of a field or of a subquery's column, if there is one with this name.
     pub(super) fn column(&self, name: &str) -> Option<NameRole> {
+        if let Some(retyped) = self.retyped.get(name) {
+            return Some(NameRole::Field(retyped.own));
+        }
+
         let stored =
             self.unlisted.iter().filter_map(|measurement| measurement.field(name.as_bytes()));
-        let roles = stored
-            .map(|field| NameRole::Field(self.kinds.get(name).copied().unwrap_or(field.kind)));
+        let roles = stored.map(|field| NameRole::Field(field.kind));
         roles.chain(self.columns.get(name).copied()).min()
     }
 
@@ -334,7 +369,8 @@ impl SelectScope {
         conjunct: &Arc<WhereConjunct>,
         expansion: &mut WildcardExpansion<'_>,
     ) -> Result<Arc<WhereConjunct>, Error> {
-        let conjunct = shared_names::resolved(conjunct, self, expansion)?;
+        let conjunct = self.fit_condition(conjunct, expansion.allowance)?;
+        let conjunct = shared_names::resolved(&conjunct, self, expansion)?;
         absent::resolved(conjunct, self, expansion.allowance)
     }
 
@@ -347,7 +383,7 @@ impl SelectScope {
     }
 
     fn add_column(&mut self, name: String, role: NameRole) {
-        let known = self.columns.entry(name).or_insert(role);
+        let known = Arc::make_mut(&mut self.columns).entry(name).or_insert(role);
         *known = role.min(*known);
     }
 

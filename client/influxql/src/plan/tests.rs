@@ -73,7 +73,6 @@ fn planned(text: &str, keys: &mut PlannerLookups) -> Result<SelectPlan, Error> {
             now: NOW,
             fill_floor: None,
             budget,
-            kinds: &FieldTypesByName::new(),
         },
         keys,
     )

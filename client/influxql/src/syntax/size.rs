@@ -59,6 +59,12 @@ impl SyntaxTreeSize {
         size
     }
 
+    pub(crate) fn of_select(select: &Select) -> Self {
+        let mut size = Self::default();
+        size.select(select);
+        size
+    }
+
     pub(crate) fn of_expr(expr: &Expr) -> Self {
         let mut size = Self { tree: size_of::<Expr>(), ..Self::default() };
         size.expr(expr);
