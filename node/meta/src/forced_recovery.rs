@@ -186,7 +186,7 @@ fn go_on(
     let nodes = BTreeMap::from([(node, BasicNode::new(addr))]);
     let members = openraft::Membership::from(nodes);
     rows::replace(store, txn, &map)?;
-    store.log.clear(txn)?;
+    store.log.delete_range(txn, &..)?;
     store.put(txn, GAPS_KEY, &gaps)?;
     store.put_level(txn, level)?;
     store.put(txn, APPLIED_KEY, &Some(at))?;
@@ -300,7 +300,7 @@ mod tests {
                     log_id: LogId::new(last.leader_id, index),
                     payload: payload.clone(),
                 };
-                store.log.put(txn, &index, &seal("log entry", &entry)?)?;
+                store.log.append(txn, index, &seal("log entry", &entry)?)?;
             }
             Ok(())
         });

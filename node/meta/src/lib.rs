@@ -48,6 +48,7 @@ mod lease;
 #[doc(hidden)]
 pub mod links;
 mod log;
+mod log_table;
 mod machine;
 mod map_history;
 mod membership;

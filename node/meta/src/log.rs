@@ -11,7 +11,7 @@ use std::{
     ops::{Bound, RangeBounds, RangeInclusive},
 };
 
-use heed::{PutFlags, RoTxn};
+use heed::RoTxn;
 use openraft::{
     LogState, OptionalSend, RaftLogReader,
     storage::{IOFlushed, RaftLogStorage},
@@ -79,7 +79,7 @@ impl RaftLogStore {
     pub(super) fn last(&self) -> Result<LogState<Types>, StoreError> {
         self.store.read(|store, txn| {
             let last_purged_log_id: Option<LogId> = store.get_in(txn, PURGED_KEY)?;
-            let last: Option<MetaLogEntry> = match store.log.last(txn)? {
+            let last: Option<MetaLogEntry> = match store.log.last_before(txn, u64::MAX)? {
                 Some((_, record)) => Some(unseal("log entry", record)?),
                 None => None,
             };
@@ -154,7 +154,7 @@ impl RaftLogStorage<Types> for RaftLogStore {
         let rows = rows.map_err(io::Error::other)?;
         let written = self.store.persist(move |store, txn| {
             for (index, record) in &rows {
-                store.log.put_with_flags(txn, PutFlags::APPEND, index, record)?;
+                store.log.append(txn, *index, record)?;
             }
             Ok(())
         });
@@ -168,7 +168,7 @@ impl RaftLogStorage<Types> for RaftLogStore {
         let from = last.map_or(0, |id| id.index + 1);
         let written =
             self.store.persist(move |store, txn| Ok(store.log.delete_range(txn, &(from..))?));
-        written.await.map_err(io::Error::other).map(drop)
+        written.await.map_err(io::Error::other)
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
@@ -176,6 +176,6 @@ impl RaftLogStorage<Types> for RaftLogStore {
             store.put(txn, PURGED_KEY, &log_id)?;
             Ok(store.log.delete_range(txn, &(..=log_id.index))?)
         });
-        written.await.map_err(io::Error::other).map(drop)
+        written.await.map_err(io::Error::other)
     }
 }

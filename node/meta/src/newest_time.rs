@@ -13,11 +13,13 @@ impl Meta {
     /// gone, and `None` for a node without metadata. This call blocks.
     pub fn newest_time(&self) -> Option<u64> {
         let found = self.store().ok()?.read(|tables, txn| {
-            for row in tables.log.rev_iter(txn)? {
-                let entry: MetaLogEntry = unseal("log entry", row?.1)?;
+            let mut end = u64::MAX;
+            while let Some((index, record)) = tables.log.last_before(txn, end)? {
+                let entry: MetaLogEntry = unseal("log entry", record)?;
                 if let EntryPayload::Normal(command) = entry.payload {
                     return Ok(Some(command.at_ns));
                 }
+                end = index;
             }
             Ok(None)
         });

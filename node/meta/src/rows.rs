@@ -283,10 +283,10 @@ fn write(store: &MetaTables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<
 
 /// Removes all rows whose keys start with `prefix`.
 fn remove(store: &MetaTables, txn: &mut RwTxn<'_>, prefix: &[u8]) -> Result<(), StoreError> {
-    let keys = store.map.prefix_iter(txn, prefix)?;
-    let keys: Vec<Vec<u8>> =
-        keys.map(|entry| entry.map(|(key, _)| key.to_vec())).collect::<Result<_, _>>()?;
-    for key in keys {
+    while let Some((key, _)) = store.map.get_greater_than_or_equal_to(txn, prefix)?
+        && key.starts_with(prefix)
+    {
+        let key = key.to_vec();
         store.map.delete(txn, &key)?;
     }
     Ok(())

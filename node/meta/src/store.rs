@@ -13,20 +13,19 @@
 
 use std::{fs, path::Path, sync::Arc};
 
-use heed::{
-    Database, RoTxn, RwTxn,
-    byteorder::BE,
-    types::{Bytes, Str, U64},
-};
+use heed::{RoTxn, RwTxn};
 use quorate_protocol::encoding;
 use quorate_segment::disk::{Disk, SystemDisk, directory_of};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{MetaConfig, error::StoreError, resident::RecordCache, stall::DiskStallTracker};
+use super::{
+    MetaConfig, error::StoreError, log_table::LogTable, resident::RecordCache,
+    stall::DiskStallTracker,
+};
 use crate::{
     disk_watch::{Call, DiskWatch},
     executor::Executor,
-    lmdb::{EnvError, EnvLimits, Environment, RawTable, Table},
+    lmdb::{EnvError, EnvLimits, Environment, Table},
 };
 
 /// The version of the layout above.
@@ -60,17 +59,17 @@ pub(super) struct MetaStore {
     pub(super) record_cache: Arc<RecordCache>,
 }
 
-/// The environment and its tables, on which transactions work.
+/// The tables within one transaction. Their searches check each page that they use.
 pub(super) struct MetaTables {
-    pub(super) log: Database<'static, U64<BE>, Bytes>,
-    pub(super) state: Database<'static, Str, Bytes>,
-    pub(super) map: RawTable,
+    pub(super) log: LogTable,
+    pub(super) state: Table,
+    pub(super) map: Table,
 }
 
 impl MetaTables {
     fn of(tables: &[Table; 3]) -> Self {
-        let [log, state, map] = tables;
-        Self { log: log.remap_key_type(), state: state.remap_key_type(), map: **map }
+        let [log, state, map] = tables.clone();
+        Self { log: LogTable(log), state, map }
     }
 
     /// A record of the `state` database.
@@ -79,7 +78,7 @@ impl MetaTables {
         txn: &RoTxn<'_>,
         key: &'static str,
     ) -> Result<Option<T>, StoreError> {
-        let record = self.state.get(txn, key)?;
+        let record = self.state.get(txn, key.as_bytes())?;
         record.map(|record| unseal(key, record)).transpose()
     }
 
@@ -89,7 +88,7 @@ impl MetaTables {
         key: &'static str,
         value: &T,
     ) -> Result<(), StoreError> {
-        Ok(self.state.put(txn, key, &seal(key, value)?)?)
+        Ok(self.state.put(txn, key.as_bytes(), &seal(key, value)?)?)
     }
 
     /// Stores the highest minor version of any applied command, and the format number that it

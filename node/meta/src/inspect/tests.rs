@@ -5,7 +5,6 @@ use std::{
     os::unix::fs::FileExt,
 };
 
-use heed::types::Bytes;
 use openraft::EntryPayload;
 use quorate_protocol::{
     change::Change,
@@ -53,7 +52,7 @@ fn commit(store: &MetaStore, round: u64) {
             let change = Change::Bootstrap { cluster: ClusterId(1), name };
             let payload = EntryPayload::Normal(LogCommand { at_ns: index, change });
             let entry = MetaLogEntry { log_id: LogId::new(LEADER, index), payload };
-            store.log.put(txn, &index, &seal("log entry", &entry)?)?;
+            store.log.0.put(txn, &index.to_be_bytes(), &seal("log entry", &entry)?)?;
         }
         store.log.delete_range(txn, &(..round / 50 * 450))?;
         store.put(txn, IDENTITY_KEY, &MetaIdentity { node: NodeId(1), complete: true })?;
@@ -63,10 +62,10 @@ fn commit(store: &MetaStore, round: u64) {
     written.unwrap();
 }
 
-/// All records, as LMDB finds them.
+/// All records, as the searches find them.
 fn content(store: &MetaStore) -> Vec<(usize, Vec<u8>, Vec<u8>)> {
     let read = store.read(|store, txn| {
-        let tables = [store.log.remap_key_type::<Bytes>(), store.state.remap_key_type(), store.map];
+        let tables = [&store.log.0, &store.state, &store.map];
         let mut all = Vec::new();
         for (number, table) in tables.iter().enumerate() {
             for record in table.iter(txn)? {
