@@ -1,7 +1,8 @@
 //! Opens, grows and closes the LMDB environments of shards and metadata.
 //!
 //! Damage that comes after the audit fails a transaction: `checksums` knows the last commit and its
-//! pages, `checked_table` checks them during a search, and `faults` survives an unreadable page.
+//! pages, `checked_table` checks them before they are used, and `faults` survives an unreadable
+//! page. Once a map is watched for such pages, LMDB reads it only in `MapFaults::without_zeros`.
 //!
 //! Invariants: write transactions run only with default flags, so that every commit is synced (no
 //! writable map, no `NO_SYNC`). An `EnvPathClaim` keeps a process from opening a path twice. The
@@ -34,7 +35,7 @@ use std::{
     fs::File,
     path::{Path, PathBuf},
     sync::{
-        Arc, RwLock, RwLockWriteGuard,
+        Arc, Mutex, RwLock, RwLockWriteGuard,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
@@ -42,7 +43,7 @@ use std::{
 use heed::{
     CommitOrAbort, Env, EnvFlags, EnvOpenOptions, MdbError, RoTxn, RwTxn, WithoutTls, types::Bytes,
 };
-use quorate_memory::ignore_poison;
+use quorate_memory::{MutexExt, ignore_poison};
 
 pub use self::error::EnvError;
 pub use self::{
@@ -51,15 +52,15 @@ pub use self::{
     lock::{lock_bytes, move_lock, remove_lock},
 };
 use self::{
-    checked_table::{CheckedPages, MappedPages},
+    checked_table::{CheckedPages, MappedPages, RawTable, TxnKind},
     checksums::Mismatch,
-    faults::{FaultGuard, MapFaults},
+    faults::MapFaults,
     lock::{EnvPathClaim, SHARED_MEMORY},
     map::FileMap,
 };
 #[doc(hidden)]
 pub use self::{
-    checked_table::{Entries, RawTable, Table},
+    checked_table::{Entries, Table},
     checksums::PageChecksums,
     file_reader::{FileReader, read_once},
     map::RecentReads,
@@ -131,6 +132,8 @@ pub struct Environment<const N: usize> {
     /// first. A thread that waits for `opened` itself holds up all new transactions, so it must not
     /// do that for as long as an audit takes.
     long_reads: RwLock<()>,
+    /// A write transaction holds this lock, so that no thread waits for another within LMDB.
+    writer: Mutex<()>,
     /// False while the environment is open for reading only. It changes only under the exclusive
     /// lock.
     is_writable: AtomicBool,
@@ -142,7 +145,7 @@ pub struct Environment<const N: usize> {
     allocated_bytes: AtomicU64,
     map: FileMap,
     checksums: Arc<PageChecksums>,
-    faults: MapFaults,
+    faults: Arc<MapFaults>,
 }
 
 impl<const N: usize> OpenEnv<N> {
@@ -373,6 +376,7 @@ impl<const N: usize> Environment<N> {
         let mut environment = Self {
             opened: RwLock::new(None),
             long_reads: RwLock::default(),
+            writer: Mutex::default(),
             is_writable: false.into(),
             path: path.to_owned(),
             limits,
@@ -380,7 +384,7 @@ impl<const N: usize> Environment<N> {
             allocated_bytes: AtomicU64::new(0),
             map: FileMap::default(),
             checksums,
-            faults: MapFaults::default(),
+            faults: Arc::default(),
         };
         environment.opened = RwLock::new(Some(environment.located(opened)?));
         Ok(environment)
@@ -405,9 +409,20 @@ impl<const N: usize> Environment<N> {
     /// Runs `work`, which reads the map. It fails if any page of the map has been unreadable.
     fn watched<T>(&self, work: impl FnOnce() -> Result<T, EnvError>) -> Result<T, EnvError> {
         self.check_readable()?;
-        let _watch = self.faults.watch(self.map.addresses());
-        let done = work();
+        let done = self.faults.watch(self.map.addresses(), work);
         self.check_readable().and(done)
+    }
+
+    /// Runs a call into LMDB that reads only the meta pages of the map.
+    fn on_meta_pages<T>(
+        &self,
+        opened: &OpenEnv<N>,
+        call: impl FnOnce() -> heed::Result<T>,
+    ) -> heed::Result<T> {
+        for page in 0..page::META_PAGES {
+            faults::touch(self.pages(opened).bytes(page, page::META_BYTES).unwrap_or_default());
+        }
+        self.faults.without_zeros(call)
     }
 
     fn check_readable(&self) -> Result<(), EnvError> {
@@ -461,7 +476,11 @@ impl<const N: usize> Environment<N> {
 
     /// The end of the last page that was ever used, in bytes.
     pub fn used_bytes(&self) -> Result<u64, EnvError> {
-        self.with(|opened| Ok(opened.used_bytes()))
+        self.with(|opened| self.used_bytes_of(opened))
+    }
+
+    fn used_bytes_of(&self, opened: &OpenEnv<N>) -> Result<u64, EnvError> {
+        self.on_meta_pages(opened, || Ok(opened.used_bytes())).map_err(|error| self.wrap(error))
     }
 
     /// Runs `work` while the map cannot be resized. It opens the environment first if that is
@@ -512,7 +531,7 @@ impl<const N: usize> Environment<N> {
     /// [`EnvError::Full`]: the disk has no room for them.
     pub fn reserve(&self, bytes: u64) -> Result<(), EnvError> {
         self.with(|opened| {
-            let used = opened.used_bytes();
+            let used = self.used_bytes_of(opened)?;
             let from = self.allocated_bytes.load(Ordering::Relaxed).max(used);
             let to = used + bytes;
             if from >= used + bytes / 2 {
@@ -568,18 +587,27 @@ impl<const N: usize> Environment<N> {
         self.with(|opened| {
             let _read_around = self.map.enter(pattern);
             let pages = self.pages(opened);
-            let begun = self.checksums.begin(pages, || opened.read_txn());
+            let begin = || self.on_meta_pages(opened, || opened.read_txn());
+            let begun = self.checksums.begin(pages, begin);
             // `commit` is dropped first, as it must be: LMDB may reuse its pages after `txn`.
             let (txn, commit) =
                 begun.map_err(|why| self.damaged(why))?.map_err(|error| self.wrap(error))?;
 
             let map_end = self.map.addresses().end;
-            let run = |tables: &[Table; N]| {
-                prefetch::within_map(map_end, pattern, self.map.is_small(), || body(&txn, tables));
-            };
-            CheckedPages::run(&txn, pages, &self.checksums, &opened.tables, &commit.roots, run)
-                .map_err(|why| self.damaged(why))
+            let checked = self.checked_pages(&txn, TxnKind::Read, pages);
+            let tables = checked.tables(&opened.tables, &commit.roots);
+            prefetch::within_map(map_end, pattern, self.map.is_small(), || body(&txn, &tables));
+            checked.finish().map_err(|why| self.damaged(why))
         })
+    }
+
+    fn checked_pages(
+        &self,
+        txn: &RoTxn<'_>,
+        kind: TxnKind,
+        pages: MappedPages<'_>,
+    ) -> CheckedPages {
+        CheckedPages::new(txn, kind, pages, Arc::clone(&self.checksums), Arc::clone(&self.faults))
     }
 
     /// As [`Self::read`], for a `body` that takes long. A write that has to reopen the environment
@@ -608,10 +636,10 @@ impl<const N: usize> Environment<N> {
         self.snapshot(AccessPattern::Lookup, &mut |_, _| {})?;
 
         let _long = ignore_poison(self.long_reads.read());
-        self.with(|OpenEnv { env, .. }| {
-            let no_commits = self.is_writable().then(|| env.write_txn()).transpose();
-            let no_commits = no_commits.map_err(|error| self.wrap(error))?;
-            let _snapshot = env.read_txn().map_err(|error| self.wrap(error))?;
+        self.with(|opened| {
+            let no_commits = self.writer.locked();
+            let snapshot = self.on_meta_pages(opened, || opened.env.read_txn());
+            let _snapshot = snapshot.map_err(|error| self.wrap(error))?;
             let audit = Audit::begin(&self.path)?;
             drop(no_commits);
             finish(audit)
@@ -679,24 +707,26 @@ impl<const N: usize> Environment<N> {
         opened: &OpenEnv<N>,
         body: &mut WriteTxnBody<'_, N>,
     ) -> Result<Result<(), WriteFailure>, EnvError> {
+        let _turn = self.writer.locked();
         let pages = self.pages(opened);
-        let txn = opened.env.write_txn();
-        self.checksums.begin_write(pages).map_err(|why| self.damaged(why))?;
-
-        let tables = opened.tables.map(Table::for_writing);
-        let txn = match txn.and_then(|mut txn| body(&mut txn, &tables).map(|()| txn)) {
+        let roots = self.checksums.begin_write(pages).map_err(|why| self.damaged(why))?;
+        let mut txn = match self.on_meta_pages(opened, || opened.env.write_txn()) {
             Ok(txn) => txn,
-            Err(heed::Error::Mdb(MdbError::MapFull)) => return Ok(Err(WriteFailure::Map)),
-            Err(other) => return Ok(Err(WriteFailure::Body(other))),
+            Err(error) => return Ok(Err(WriteFailure::Body(error))),
         };
 
-        // Zeros in the place of an unreadable page must not decide what is written. If the commit
-        // itself meets such a page, the process ends, and the audit at its next start finds it.
-        self.check_readable()?;
-        let committed = self.checksums.commit(pages, &self.names, || {
-            let _unwatched = FaultGuard::watch_nothing();
-            txn.commit()
-        });
+        let checked = self.checked_pages(&txn, TxnKind::Write, pages);
+        let written = body(&mut txn, &checked.tables(&opened.tables, &roots));
+        checked.finish().map_err(|why| self.damaged(why))?;
+        match written {
+            Ok(()) => {}
+            Err(heed::Error::Mdb(MdbError::MapFull)) => return Ok(Err(WriteFailure::Map)),
+            Err(other) => return Ok(Err(WriteFailure::Body(other))),
+        }
+
+        // If `body` has read zeros in the place of an unreadable page, the commit does not begin.
+        let commit = || self.faults.without_zeros(|| txn.commit());
+        let committed = self.checksums.commit(pages, &self.names, commit);
         Ok(committed.map_err(|why| self.damaged(why))?.map_err(|error| match error {
             heed::Error::Mdb(MdbError::MapFull) => WriteFailure::Map,
             other => WriteFailure::Commit(other),
@@ -704,7 +734,7 @@ impl<const N: usize> Environment<N> {
     }
 
     fn grow(&self) -> Result<(), EnvError> {
-        let now = self.with(|opened| Ok(opened.env.info().map_size))?;
+        let now = self.with(|_| Ok(self.map.bytes()))?;
         let next = round_up(next_map_size(now).min(self.limits.max_map_bytes));
         if next <= now {
             return Err(self.full("max_map_bytes is reached"));
@@ -715,6 +745,8 @@ impl<const N: usize> Environment<N> {
     fn resize(&self, bytes: usize) -> Result<(), EnvError> {
         let mut exclusive = self.exclusive();
         let Some(opened) = &*exclusive else { return Ok(()) };
+        // LMDB reads the meta pages of the old map. No thread can map zeros over them from now on.
+        self.check_readable()?;
         // SAFETY: resizing is sound while this process has no transaction in the environment. All
         // transactions hold `opened` shared, and it is held exclusively here.
         let resized = unsafe { opened.env.resize(bytes) };

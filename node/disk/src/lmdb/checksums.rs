@@ -21,6 +21,7 @@ use quorate_memory::{MutexExt, ignore_poison};
 use super::{
     EnvError, audit,
     checked_table::MappedPages,
+    faults,
     files::{DATA_FILE, is_uninitialized, prefetch_meta_pages},
     page::{self, BTreeHeader, MetaPage},
 };
@@ -44,6 +45,14 @@ impl Extent {
     pub(super) const fn page(self) -> usize {
         match self {
             Self::Tree { page, .. } | Self::Value { page, .. } => page,
+        }
+    }
+
+    /// The height of a page in its B-tree, or 0 for a value.
+    pub(super) const fn height(self) -> usize {
+        match self {
+            Self::Tree { height, .. } => height,
+            Self::Value { .. } => 0,
         }
     }
 
@@ -226,11 +235,24 @@ impl PageChecksums {
         }
     }
 
-    /// Checks the commit on which a write transaction builds. The caller has begun that
-    /// transaction.
-    pub(super) fn begin_write(&self, pages: MappedPages<'_>) -> Result<(), Mismatch> {
-        let history = self.wait_for_commit(self.history.locked());
-        self.check_last(&history, pages).map(drop)
+    /// Checks the commit on which a write transaction will build, and returns the roots of its
+    /// tables. The caller keeps other writers out.
+    pub(super) fn begin_write(
+        &self,
+        pages: MappedPages<'_>,
+    ) -> Result<Vec<Option<Extent>>, Mismatch> {
+        let last = self.check_last(&self.history.locked(), pages)?;
+
+        // Any write may take pages from the free list, and LMDB cannot survive a fault there.
+        let BTreeHeader { root, depth: height, .. } = last.meta.free;
+        let root = root.map(|page| Extent::Tree { page, height, covers_values: true });
+        let mut unvisited: Vec<Extent> = root.into_iter().collect();
+        while let Some(extent) = unvisited.pop() {
+            let bytes = extent.bytes(pages).ok_or_else(|| extent.mismatch())?;
+            faults::touch(bytes);
+            extent.add_children(bytes, &mut unvisited).ok_or_else(|| extent.mismatch())?;
+        }
+        Ok(last.roots.clone())
     }
 
     fn wait_for_commit<'a>(
