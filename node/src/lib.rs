@@ -3,6 +3,13 @@
 //!
 //! [`Node`] starts a node from a [`NodeConfig`], and stops it. With the feature `testing`, the
 //! module of that name runs a whole cluster inside a test.
+//!
+//! # Signals
+//!
+//! The first node of a process installs a handler for `SIGBUS`, with which it survives a sector
+//! that the disk cannot read. It passes every other `SIGBUS` to the previous handler, and is never
+//! removed. So install a handler of your own before you start a node. One that you install later
+//! must call the one that it replaces, or a bad sector ends the process.
 
 // The hidden modules are public for the command, the tests and the benchmarks. All modules depend
 // on each other in one direction, from top to bottom; `layers.rs` has the full order.
