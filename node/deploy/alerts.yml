@@ -113,7 +113,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The cluster's time on {{ $labels.instance }} differs from that of Prometheus by {{ $value | humanizeDuration }}."
-          description: Check the time synchronisation of all hosts. A cluster that stays ahead for a day deletes data too early.
+          description: Check the time synchronisation of all hosts. A cluster that stays up to a month ahead for a day deletes data too early.
       - alert: QuorateCertificateExpiring
         expr: quorate_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }

@@ -11,6 +11,7 @@
 
 mod ask;
 mod floor;
+mod long_jump;
 mod median;
 mod trust;
 mod trusted;
@@ -26,7 +27,11 @@ use quorate_memory::MutexExt;
 use quorate_protocol::id::NodeId;
 use quorate_transport::env::Clock;
 
-pub(crate) use self::ask::{ReadTimesAndGrace, TimesAndGrace};
+pub(crate) use self::{
+    ask::{ReadTimesAndGrace, ReadTimesAndJump, TimesAndGrace, TimesAndJump},
+    long_jump::LongJump,
+    trusted::ExpiryTime,
+};
 use self::{
     floor::VersionFloor,
     median::{MedianBounds, PeerClockTimes},
@@ -55,6 +60,8 @@ struct ClockReading {
     wall_ns: u64,
     /// The member's trusted time, or 0 if it has not reported one.
     trusted_ns: u64,
+    /// The unconfirmed long jump that the member's trusted time has followed.
+    long_jump: Option<LongJump>,
     /// How long the member wants to keep expired groups, or 0 if it has not reported that.
     grace_ns: u64,
     /// The time of the reading, by this node's steady clock.

@@ -69,11 +69,11 @@ pub(crate) async fn submit(
             Box::pin(group_length::grow_before(cx, &change, deadline)).await;
         }
 
-        let at_ns = time_for(cx, &change)?;
+        let (at_ns, command) = command_for(cx, &change)?;
         // A known leader may still be unusable: it may be this node, whose disk is full, or this
         // node's log may not have its address yet.
         let known = cx.meta.known_leader();
-        let asked = cx.meta.propose_at(at_ns, change.clone(), deadline).await;
+        let asked = cx.meta.propose_at(at_ns, command, deadline).await;
         let (failure, leader) = match asked {
             Ok(proposed) => {
                 let map = cx.meta.wait_for(proposed.index, deadline).await;
@@ -153,16 +153,30 @@ async fn forward(
     ask_leader(cx, leader, &request, change, deadline).await
 }
 
-/// The time at which a change is applied. A change that deletes by age gets the trusted time.
-fn time_for(cx: &NodeContext, change: &Change) -> Result<u64, Failure> {
-    match change {
-        Change::ExpireGroups { .. } | Change::PruneTombstones { .. } => {
-            let detail =
-                "too few members have reported their clocks to decide which data has expired";
-            cx.clocks.trusted().ok_or_else(|| cx.failure(Code::NotReady, detail))
-        }
-        _ => Ok(cx.clocks.now()),
+/// The time at which a change is applied, and the command for it. A change that deletes by age gets
+/// the trusted time, and leaves out the groups that wait for that time to be confirmed.
+fn command_for(cx: &NodeContext, change: &Change) -> Result<(u64, Change), Failure> {
+    if !matches!(
+        change,
+        Change::ExpireGroups { .. }
+            | Change::ExpireListedGroups { .. }
+            | Change::PruneTombstones { .. }
+    ) {
+        return Ok((cx.clocks.now(), change.clone()));
     }
+    let detail = "too few members have reported their clocks to decide which data has expired";
+    let time = cx.clocks.expiry_time_of_leader();
+    let time = time.ok_or_else(|| cx.failure(Code::NotReady, detail))?;
+
+    let map = cx.meta.map();
+    if let Change::ExpireGroups { grace_ns } = *change
+        && time.expired(&map, grace_ns).any(|group| time.spares(group))
+    {
+        let due = time.expired(&map, grace_ns).filter(|group| !time.spares(group));
+        let groups = due.map(|group| group.id).collect();
+        return Ok((time.trusted_ns, Change::ExpireListedGroups { grace_ns, groups }));
+    }
+    Ok((time.trusted_ns, change.clone()))
 }
 
 /// Forwards a request to the leader, with its author. Fails with `NoLeader` once another node

@@ -625,6 +625,15 @@ pub enum Change {
         /// Whether the policy becomes the database's default.
         default: bool,
     },
+    /// Like [`Self::ExpireGroups`], but deletes only groups that it lists. The leader proposes this
+    /// variant in its place while other groups wait for the time to be confirmed.
+    #[doc(hidden)]
+    ExpireListedGroups {
+        /// How long a group must already have been expired at the time of the command, in ns.
+        grace_ns: u64,
+        /// The groups that may be deleted.
+        groups: Vec<GroupId>,
+    },
 }
 
 impl Change {

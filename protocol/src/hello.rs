@@ -14,7 +14,7 @@ use crate::{
 /// The ALPN token: the major version of the protocol.
 pub const ALPN: &[u8] = b"quorate/1";
 /// The highest minor version this side speaks.
-pub const MINOR: u16 = 10;
+pub const MINOR: u16 = 11;
 /// The lowest minor version that a peer may speak, unless it is a minimal client.
 pub const OLDEST_MINOR: u16 = 9;
 /// The minor version of a *minimal client*, which knows only what it needs to write and to scan.

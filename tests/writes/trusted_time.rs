@@ -1,5 +1,6 @@
 //! All clocks of a cluster jump ahead. Nothing is given up for its age until the new time has held
-//! for a day of running, or is confirmed.
+//! for a day of running, or is confirmed. After a jump of more than a month, the earlier groups
+//! wait for the confirmation.
 
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ const DAY: i64 = 24 * HOUR;
 const YEARS: i64 = 1_100 * DAY;
 /// In this time the nodes read each other's clocks, and look for expired data several times.
 const A_WHILE: Duration = Duration::from_secs(15);
+/// At this rate of the clocks, a day takes 144 s.
+const FAST_RATE: u32 = 600;
 
 struct Scene {
     cluster: Cluster,
@@ -46,6 +49,32 @@ impl Scene {
         scene.put(0).await;
         scene.put(20).await;
         scene
+    }
+
+    /// The same cluster, once its clocks have been years ahead for a day.
+    async fn after_a_day_ahead(nodes: u64, seed: u64) -> Self {
+        let mut scene = Self::start(Plan { clock_rate: FAST_RATE, ..Plan::of(nodes) }, seed).await;
+        scene.cluster.set_all_clocks(YEARS);
+        scene.wait_for_a_day().await;
+        assert_eq!(scene.points().await, 2, "{nodes} nodes");
+        let alert = scene.alert().await;
+        assert!(alert.contains("ahead by 1100 days"), "{alert}");
+        scene
+    }
+
+    /// Waits until clocks at [`FAST_RATE`] trust their last jump.
+    async fn wait_for_a_day(&self) {
+        sleep(Duration::from_hours(26) / FAST_RATE).await;
+        wait_until("the wait to end", async || self.notice().await.is_empty()).await;
+        sleep(A_WHILE).await;
+    }
+
+    fn groups(&self) -> usize {
+        self.cluster.node(ONE).map().policies().map(|policy| policy.groups.len()).sum()
+    }
+
+    async fn alert(&self) -> String {
+        notices(&self.client, "time_unconfirmed").await
     }
 
     async fn put(&self, days_old: u64) {
@@ -248,24 +277,98 @@ fn a_start_before_the_release_makes_retention_wait_for_nothing() {
 #[test]
 #[ignore = "slow"]
 fn the_day_adds_up_over_power_cuts_and_further_jumps() {
-    const RATE: u32 = 600;
     for nodes in [1, 3] {
         simulated(async {
-            let plan = Plan { clock_rate: RATE, ..Plan::of(nodes) };
+            let plan = Plan { clock_rate: FAST_RATE, ..Plan::of(nodes) };
             let mut scene = Scene::start(plan, 7304).await;
-            let hours = |count: u64| sleep(Duration::from_secs(count * 3_600) / RATE);
+            let hours = |count: u64| sleep(Duration::from_secs(count * 3_600) / FAST_RATE);
             for (ahead, left) in [(15 * DAY, 2), (16 * DAY, 2), (YEARS, 1)] {
                 scene.cut_power().await;
                 scene.start_at(ahead).await;
                 hours(9).await;
                 assert_eq!(scene.points().await, left, "{nodes} nodes, {} days", ahead / DAY);
             }
-            // A clock that stays wrong for a day is believed.
+            // A clock that stays wrong for a day is believed, but this jump was long.
             hours(15).await;
             wait_until("the wait to end", async || scene.notice().await.is_empty()).await;
             sleep(A_WHILE).await;
-            assert_eq!(scene.points().await, 0);
+            assert_eq!(scene.points().await, 1);
             scene.cluster.finish().await;
         });
     }
+}
+
+#[test]
+fn after_a_long_jump_only_the_earlier_groups_wait_until_the_time_is_confirmed() {
+    for nodes in [1, 3] {
+        simulated(async {
+            let mut scene = Scene::after_a_day_ahead(nodes, 7307).await;
+            let later = scene.begun + YEARS.unsigned_abs() / 1_000 + 86_400;
+            put(&scene.client, "raw", &format!("m v=1 {later}")).await.unwrap();
+            for second in [1, 2] {
+                ql(&scene.client, &format!("DELETE FROM m WHERE time = {}s", later + second)).await;
+            }
+            let records = |scene: &Scene| scene.cluster.node(ONE).map().deletions[0].len();
+            assert_eq!((scene.points().await, records(&scene)), (3, 2));
+
+            // Two pauses of less than a month take the later group beyond its retention.
+            for days in [20, 40] {
+                scene.cut_power().await;
+                scene.start_at(YEARS + days * DAY).await;
+                scene.wait_for_a_day().await;
+            }
+            assert_eq!((scene.points().await, records(&scene)), (2, 1), "{nodes} nodes");
+
+            // A new member has never seen the earlier time, and reports the wait all the same.
+            scene.cluster.join().await;
+            sleep(A_WHILE).await;
+            let alert = scene.alert().await;
+            let waiting = alert.matches("keeps 2 expired shard groups until").count();
+            assert_eq!(waiting as u64, nodes + 1, "{alert}");
+
+            // One node of four misses the confirmation.
+            if nodes > 1 {
+                scene.cluster.stop(THREE).await;
+            }
+            scene.type_in("node-ctl confirm-time --yes").await.unwrap();
+            wait_until("the groups to go", async || scene.groups() == 0).await;
+            if nodes > 1 {
+                scene.cluster.restart(THREE).await;
+                wait_healthy(&scene.client, &scene.cluster.ids()).await;
+            }
+            sleep(A_WHILE).await;
+            let time = scene.client.admin().cluster_time().await.unwrap();
+            assert_eq!((scene.alert().await, time.trusted_ns), (String::new(), time.now_ns));
+            scene.cluster.finish().await;
+        });
+    }
+}
+
+#[test]
+fn the_wait_after_a_long_jump_survives_each_leader_and_ends_with_the_correction() {
+    simulated(async {
+        let mut scene = Scene::after_a_day_ahead(3, 7308).await;
+        for node in scene.cluster.ids() {
+            scene.cluster.stop(node).await;
+            sleep(A_WHILE).await;
+            // The other members make up for one lost file.
+            if node == ONE {
+                let path = scene.cluster.data(node).join("time");
+                scene.cluster.memory(node).replace(&path, Vec::new());
+            }
+            scene.cluster.restart(node).await;
+            wait_healthy(&scene.client, &scene.cluster.ids()).await;
+            sleep(A_WHILE).await;
+            assert_eq!(scene.points().await, 2, "after the restart of {node}");
+        }
+
+        scene.cluster.set_all_clocks(0);
+        sleep(A_WHILE).await;
+        assert_eq!((scene.alert().await, scene.points().await), (String::new(), 2));
+        // Retention works again without a confirmation.
+        ql(&scene.client, "ALTER RETENTION POLICY raw ON metrics DURATION 15d").await;
+        sleep(A_WHILE).await;
+        assert_eq!(scene.points().await, 1);
+        scene.cluster.finish().await;
+    });
 }

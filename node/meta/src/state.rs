@@ -123,9 +123,9 @@ fn apply_change(
         }
         Change::SetDefaultPolicy { database, name } => policies::set_default(map, database, name),
         Change::PrecreateGroups { wanted } => groups::precreate(map, index, wanted),
-        Change::ExpireGroups { grace_ns } => {
-            let now_ns = at_ns.saturating_sub(*grace_ns);
-            groups::expire(map, *at_ns, *grace_ns).inspect(|_| deletions::forget_spent(map, now_ns))
+        Change::ExpireGroups { grace_ns } => groups::expire(map, *at_ns, *grace_ns, &|_| true),
+        Change::ExpireListedGroups { grace_ns, groups } => {
+            groups::expire(map, *at_ns, *grace_ns, &|group| groups.contains(&group))
         }
         Change::TruncateGroups { database, name, at } => {
             truncate::begin(map, index, *at_ns, database, name, *at)

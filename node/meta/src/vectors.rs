@@ -293,6 +293,13 @@ fn changes() -> Vec<(&'static str, Change)> {
         ("change-allow-many-fields", Change::AllowManyFields),
         ("change-allow-many-measurements", Change::AllowManyMeasurements),
         ("change-forget", Change::Forget { step: ForgetStep::Keep { fields: vec![FieldId(7)] } }),
+        (
+            "change-expire-listed-groups",
+            Change::ExpireListedGroups {
+                grace_ns: 600_000_000_000,
+                groups: vec![GroupId(7), GroupId(9)],
+            },
+        ),
         ("change-let-groups-grow", Change::LetGroupsGrow { policy: PolicyId(7) }),
         (
             "change-create-grown-groups",

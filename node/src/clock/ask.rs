@@ -15,7 +15,7 @@ use quorate_transport::{connection::Connection, pool::Pool};
 use serde::{Deserialize, Serialize};
 use tokio::{task::JoinSet, time::Instant};
 
-use super::{ClockReading, ClusterClock};
+use super::{ClockReading, ClusterClock, LongJump};
 use crate::meta::Meta;
 
 /// A [`ReadTimes`] on a connection of protocol 1.10 or later. It has the same op and bytes.
@@ -45,6 +45,34 @@ impl Message for TimesAndGrace {
 
 impl Request for ReadTimesAndGrace {
     type Reply = TimesAndGrace;
+}
+
+/// A [`ReadTimes`] on a connection of protocol 1.11 or later. It has the same op and bytes.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct ReadTimesAndJump {}
+
+/// The answer to [`ReadTimesAndJump`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct TimesAndJump {
+    pub(crate) rest: TimesAndGrace,
+    pub(crate) long_jump: Option<LongJump>,
+}
+
+impl ReadTimesAndJump {
+    /// The first minor version of the protocol that has the appended field.
+    pub(crate) const MINOR: u16 = 11;
+}
+
+impl Message for ReadTimesAndJump {
+    const OP: u16 = ReadTimes::OP;
+}
+
+impl Message for TimesAndJump {
+    const OP: u16 = TimesRead::OP;
+}
+
+impl Request for ReadTimesAndJump {
+    type Reply = TimesAndJump;
 }
 
 impl ClusterClock {
@@ -99,7 +127,8 @@ impl ClusterClock {
 
         // Without an answer, the last reading stays in use.
         let answer = read_times(connection, deadline).await;
-        let Some(TimesAndGrace { times, grace_ns }) = answer else { return };
+        let Some(TimesAndJump { rest, long_jump }) = answer else { return };
+        let TimesAndGrace { times, grace_ns } = rest;
         self.floor.record_member_floor(connection.node(), &times);
 
         let error_ns = self.own.steady_ns().saturating_sub(asked_ns) / 2;
@@ -107,6 +136,7 @@ impl ClusterClock {
         let reading = ClockReading {
             wall_ns: times.clock.wall_ns,
             trusted_ns: times.trusted_ns,
+            long_jump,
             grace_ns,
             at_ns,
             error_ns,
@@ -117,12 +147,18 @@ impl ClusterClock {
 }
 
 /// Asks a member for its times. One that cannot report its grace gets 0.
-async fn read_times(connection: &Connection, deadline: Instant) -> Option<TimesAndGrace> {
-    if connection.welcome().minor >= ReadTimesAndGrace::MINOR {
-        let answer = connection.request(&ReadTimesAndGrace {}, Bytes::new(), deadline).await;
+async fn read_times(connection: &Connection, deadline: Instant) -> Option<TimesAndJump> {
+    let minor = connection.welcome().minor;
+    if minor >= ReadTimesAndJump::MINOR {
+        let answer = connection.request(&ReadTimesAndJump {}, Bytes::new(), deadline).await;
         return Some(answer.ok()?.0);
     }
 
-    let (times, _) = connection.request(&ReadTimes {}, Bytes::new(), deadline).await.ok()?;
-    Some(TimesAndGrace { times, grace_ns: 0 })
+    let rest = if minor >= ReadTimesAndGrace::MINOR {
+        connection.request(&ReadTimesAndGrace {}, Bytes::new(), deadline).await.ok()?.0
+    } else {
+        let (times, _) = connection.request(&ReadTimes {}, Bytes::new(), deadline).await.ok()?;
+        TimesAndGrace { times, grace_ns: 0 }
+    };
+    Some(TimesAndJump { rest, long_jump: None })
 }

@@ -46,8 +46,15 @@ fn clocks() -> (Arc<Hands>, ClusterClock) {
 /// Another member's clock is so much ahead of what is right.
 fn tell(clocks: &ClusterClock, node: u64, wall_ns: u64) {
     let at_ns = clocks.own.steady_ns();
-    let reading =
-        ClockReading { wall_ns, trusted_ns: 0, grace_ns: 0, at_ns, error_ns: 0, connection: 1 };
+    let reading = ClockReading {
+        wall_ns,
+        trusted_ns: 0,
+        long_jump: None,
+        grace_ns: 0,
+        at_ns,
+        error_ns: 0,
+        connection: 1,
+    };
     clocks.record(NodeId(node), reading);
 }
 

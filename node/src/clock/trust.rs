@@ -9,10 +9,14 @@
 //!   day of running.
 //! - Each jump has its own waiting period, so a machine that is off every night lags by a few days
 //!   at most.
+//! - A jump of more than a month then remains as a [`LongJump`], until an operator confirms the
+//!   time or the clocks come back.
 //! - A median before this program's release date comes from clocks that were reset. It counts as
 //!   unknown.
 
 use serde::{Deserialize, Serialize};
+
+use super::long_jump::{LongJump, is_long_jump};
 
 const MINUTE_NS: u64 = 60_000_000_000;
 /// A forward step that is larger than this is a jump.
@@ -38,6 +42,20 @@ pub(super) struct TrustedTimeState {
     /// date every morning would never finish a waiting period.
     #[serde(skip)]
     is_behind: bool,
+    /// The latest long jump, unless it is confirmed.
+    #[serde(default)]
+    long_jump: Option<LongJump>,
+    #[serde(default)]
+    peak: Peak,
+}
+
+/// The latest time that needed no confirmation. A return to it is no long jump, or else a machine
+/// that starts with an old date would need a confirmation after each start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Peak {
+    time_ns: u64,
+    /// How long the median has been earlier. After an hour, the peak counts as a corrected error.
+    below_ns: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +68,22 @@ struct UntrustedJump {
 
 impl TrustedTimeState {
     pub(super) const fn new(time_ns: u64) -> Self {
-        Self { time_ns, jumps: Vec::new(), is_behind: false }
+        let peak = Peak { time_ns: 0, below_ns: 0 };
+        Self { time_ns, jumps: Vec::new(), is_behind: false, long_jump: None, peak }
+    }
+
+    /// The state of a new member, which takes over what another member trusts.
+    pub(super) fn inherited(time_ns: u64, long_jump: Option<LongJump>) -> Self {
+        Self { long_jump, ..Self::new(time_ns) }
+    }
+
+    pub(super) const fn long_jump(&self) -> Option<LongJump> {
+        self.long_jump
+    }
+
+    /// Whether the step from the trusted time to this one would be a long jump.
+    pub(super) fn is_long_jump_to(&self, time_ns: u64) -> bool {
+        is_long_jump(self.time_ns.max(self.peak.time_ns), time_ns)
     }
 
     pub(super) const fn time_ns(&self) -> u64 {
@@ -77,14 +110,19 @@ impl TrustedTimeState {
         for jump in &mut self.jumps {
             jump.time_ns = jump.time_ns.saturating_add(ns);
         }
+        if let Some(jump) = &mut self.long_jump {
+            jump.unjumped_ns = jump.unjumped_ns.saturating_add(ns);
+        }
 
         let median = median.filter(|(_, latest)| !self.is_unset(*latest));
         let Some((earliest, latest)) = median else { return };
+        self.note_peak(ns, latest);
 
         // Follow the median backwards at once. Until its next jump, the pending jumps keep their
         // state.
         self.is_behind |= latest.saturating_add(MINUTE_NS) < self.time_ns;
         self.time_ns = self.time_ns.min(latest);
+        self.long_jump = self.long_jump.and_then(|jump| jump.remainder_at(self.time_ns));
         // A jump forwards ends that state.
         self.is_behind &= !is_jump(self.time_ns, earliest);
         if self.is_behind {
@@ -105,6 +143,14 @@ impl TrustedTimeState {
 
         // Trust the latest jump that has held for long enough.
         let held = self.jumps.iter().rfind(|jump| jump.held_ns >= HOLD_NS);
+        let held = held.copied();
+        if let Some(jump) = held.filter(|jump| self.is_long_jump_to(jump.time_ns)) {
+            self.long_jump = Some(LongJump {
+                from_ns: self.time_ns.saturating_sub(jump.held_ns),
+                to_ns: jump.time_ns.saturating_sub(jump.held_ns),
+                unjumped_ns: self.unjumped_ns(),
+            });
+        }
         self.trust_at_least(held.map_or(0, |jump| jump.time_ns));
 
         // A small step forwards moves the latest jump, or the trusted time if there is none. A
@@ -118,8 +164,38 @@ impl TrustedTimeState {
         }
     }
 
+    /// The trusted time without the unconfirmed long jumps.
+    fn unjumped_ns(&self) -> u64 {
+        self.long_jump.map_or(self.time_ns, |jump| jump.unjumped_ns)
+    }
+
+    /// Updates the peak after `ns` of the steady clock, before the trusted time follows the median.
+    fn note_peak(&mut self, ns: u64, median_ns: u64) {
+        let is_below = is_jump(median_ns, self.peak.time_ns);
+        self.peak.below_ns = if is_below { self.peak.below_ns.saturating_add(ns) } else { 0 };
+        if self.peak.below_ns > JUMP_NS {
+            self.peak = Peak::default();
+        }
+        self.peak.time_ns = self.peak.time_ns.max(self.unjumped_ns());
+    }
+
+    /// Trusts a time that most other members trust. `their_jump` is a long jump that any of them
+    /// reports. Without one, a long step only shows that this node was down.
+    pub(super) fn adopt(&mut self, time_ns: u64, their_jump: Option<LongJump>) {
+        if self.is_long_jump_to(time_ns) {
+            self.long_jump = their_jump.or(self.long_jump);
+        }
+        self.trust_at_least(time_ns);
+    }
+
+    /// Trusts a time that an operator has confirmed, here or on most other members.
+    pub(super) fn confirm(&mut self, time_ns: u64) {
+        self.long_jump.take_if(|jump| jump.to_ns <= time_ns);
+        self.trust_at_least(time_ns);
+    }
+
     /// Trusts that the time is at least `time_ns`.
-    pub(super) fn trust_at_least(&mut self, time_ns: u64) {
+    fn trust_at_least(&mut self, time_ns: u64) {
         self.time_ns = self.time_ns.max(time_ns);
         self.jumps.retain(|jump| is_jump(self.time_ns, jump.time_ns));
     }
@@ -128,7 +204,9 @@ impl TrustedTimeState {
     /// not look like a jump, and short runs must add up to a day.
     pub(super) fn needs_saving(&self, saved: &Self) -> bool {
         let allowed = if self.wait_ns().is_some() { MINUTE_NS } else { 10 * MINUTE_NS };
-        self.jumps.len() != saved.jumps.len() || self.time_ns.abs_diff(saved.time_ns) >= allowed
+        self.jumps.len() != saved.jumps.len()
+            || self.long_jump.is_some() != saved.long_jump.is_some()
+            || self.time_ns.abs_diff(saved.time_ns) >= allowed
     }
 }
 
@@ -218,9 +296,74 @@ mod tests {
                     }
                     reached = reached.max(run(&mut trust, morning, daily));
                     assert!(reached + lag >= morning, "{daily} {start:?} {trust:?}");
+                    if daily > HOUR {
+                        assert_eq!(trust.long_jump, None, "{start:?}");
+                    }
                 }
             }
         }
+    }
+
+    /// The bounds of the unconfirmed long jump.
+    fn bounds(trust: &TrustedTimeState) -> Option<(u64, u64)> {
+        trust.long_jump.map(|jump| (jump.from_ns, jump.to_ns))
+    }
+
+    #[test]
+    fn a_jump_of_more_than_a_month_stays_until_it_is_confirmed() {
+        for (days, is_long) in [(31, false), (32, true), (1_000, true)] {
+            let mut trust = TrustedTimeState::new(NOW);
+            let to = NOW + days * DAY;
+            assert_eq!(run(&mut trust, to, 2 * DAY), to + 2 * DAY);
+            // Neither a restart nor a week without power changes it.
+            trust = serde_json::from_str(&serde_json::to_string(&trust).unwrap()).unwrap();
+            run(&mut trust, to + 9 * DAY, 2 * DAY);
+            trust.confirm(NOW);
+            assert_eq!(bounds(&trust), is_long.then_some((NOW, to)), "{days} days");
+
+            let saved = trust.clone();
+            trust.confirm(to + 11 * DAY);
+            assert_eq!((bounds(&trust), trust.needs_saving(&saved)), (None, is_long));
+        }
+    }
+
+    #[test]
+    fn a_long_jump_ends_when_the_clock_comes_back_and_begins_again_with_the_error() {
+        let mut trust = TrustedTimeState::new(NOW);
+        run(&mut trust, WRONG, 40 * DAY);
+        run(&mut trust, 0, MINUTE_NS);
+        assert_eq!(bounds(&trust), Some((NOW, WRONG)));
+
+        run(&mut trust, NOW + 41 * DAY, 0);
+        assert_eq!(bounds(&trust), None);
+        run(&mut trust, WRONG + 41 * DAY, DAY);
+        assert_eq!(bounds(&trust), Some((NOW + 41 * DAY, WRONG + 41 * DAY)));
+    }
+
+    #[test]
+    fn the_correction_of_a_second_long_jump_leaves_the_first() {
+        let mut trust = TrustedTimeState::new(NOW);
+        run(&mut trust, NOW + 100 * DAY, 2 * DAY);
+        run(&mut trust, WRONG, DAY);
+        assert_eq!(bounds(&trust), Some((NOW + 102 * DAY, WRONG)));
+        run(&mut trust, NOW + 103 * DAY, DAY);
+        assert_eq!(bounds(&trust), Some((NOW + 102 * DAY, NOW + 103 * DAY)));
+    }
+
+    #[test]
+    fn a_return_from_an_old_date_is_a_long_jump_only_after_hours() {
+        for (behind, is_long) in [(MINUTE_NS, false), (2 * HOUR, true)] {
+            let mut trust = TrustedTimeState::new(NOW);
+            run(&mut trust, RELEASE_NS, behind);
+            run(&mut trust, NOW + DAY, DAY);
+            assert_eq!(trust.long_jump.is_some(), is_long);
+        }
+    }
+
+    #[test]
+    fn the_file_of_an_earlier_release_has_no_long_jump() {
+        let read: TrustedTimeState = serde_json::from_str(r#"{"time_ns":7,"jumps":[]}"#).unwrap();
+        assert_eq!(read, TrustedTimeState::new(7));
     }
 
     #[test]

@@ -8,9 +8,10 @@
 use std::sync::{Arc, Mutex};
 
 use quorate_memory::MutexExt;
+use quorate_protocol::map::{ClusterMap, Group};
 use quorate_transport::env::Clock;
 
-use super::{ClusterClock, format_span, trust::TrustedTimeState};
+use super::{ClusterClock, LongJump, format_span, trust::TrustedTimeState};
 use crate::{
     data::{DataDir, DataError},
     meta::Meta,
@@ -40,6 +41,54 @@ pub(crate) struct PendingJump {
     pub(crate) median_ns: u64,
     pub(crate) trusted_ns: u64,
     wait_ns: u64,
+    /// Whether the groups from before the jump will wait for a confirmation.
+    is_long: bool,
+}
+
+/// What another member trusts.
+struct PeerTrust {
+    time_ns: u64,
+    long_jump: Option<LongJump>,
+}
+
+/// What decides which shard groups have expired.
+#[derive(Clone, Copy)]
+pub(crate) struct ExpiryTime {
+    pub(crate) trusted_ns: u64,
+    pub(crate) long_jump: Option<LongJump>,
+}
+
+impl ExpiryTime {
+    /// Whether a group waits for the time to be confirmed, however old it is.
+    pub(crate) fn spares(&self, group: &Group) -> bool {
+        self.long_jump.is_some_and(|jump| jump.spares(group))
+    }
+
+    /// The groups that have been beyond their retention for `grace_ns`, whether spared or not.
+    pub(crate) fn expired(self, map: &ClusterMap, grace_ns: u64) -> impl Iterator<Item = &Group> {
+        map.policies().flat_map(move |policy| {
+            let groups = policy.groups.iter().map(Arc::as_ref);
+            groups.filter(move |group| policy.is_over(group, self.trusted_ns, grace_ns))
+        })
+    }
+
+    /// Describes the groups that wait for operators, if there are any.
+    pub(crate) fn describe_spared(self, map: &ClusterMap) -> Option<String> {
+        let by = format_span(self.trusted_ns.saturating_sub(self.long_jump?.unjumped_ns));
+        let groups = self.expired(map, 0).filter(|group| self.spares(group)).count();
+        (groups > 0).then(|| describe_jump(&by, groups, UNTIL_CONFIRMED))
+    }
+}
+
+const UNTIL_CONFIRMED: &str =
+    "until the time is confirmed. If the clock is wrong, correct it. Otherwise";
+
+fn describe_jump(by: &str, groups: usize, until: &str) -> String {
+    let ending = if groups == 1 { "" } else { "s" };
+    format!(
+        "the clock has jumped ahead by {by}, or the cluster was off that long, so retention keeps \
+         {groups} expired shard group{ending} {until} run 'quorate node-ctl confirm-time'"
+    )
 }
 
 impl PendingJump {
@@ -47,14 +96,16 @@ impl PendingJump {
     /// only by the new time.
     pub(crate) fn describe(&self, groups: usize) -> String {
         let by = format_span(self.median_ns.saturating_sub(self.trusted_ns));
+        if self.is_long {
+            return describe_jump(&by, groups, UNTIL_CONFIRMED);
+        }
+
         let wait = format_span(self.wait_ns);
-        let ending = if groups == 1 { "" } else { "s" };
-        format!(
-            "the clock has jumped ahead by {by}, or the cluster was off that long, so retention \
-             keeps {groups} expired shard group{ending} for another {wait} of uptime. If the \
-             clock is wrong, correct it before then. Otherwise wait, or run 'quorate node-ctl \
-             confirm-time'"
-        )
+        let until = format!(
+            "for another {wait} of uptime. If the clock is wrong, correct it before then. \
+             Otherwise wait, or"
+        );
+        describe_jump(&by, groups, &until)
     }
 }
 
@@ -107,6 +158,30 @@ impl ClusterClock {
         self.trusted_up_to(self.earliest().filter(|median| !self.is_unset(*median))?)
     }
 
+    /// As [`Self::trusted`], with the long jump that belongs to that time.
+    pub(crate) fn expiry_time(&self) -> Option<ExpiryTime> {
+        // Another thread may begin or end a long jump while the time is read.
+        let before = self.long_jump();
+        let trusted_ns = self.trusted()?;
+        Some(ExpiryTime { trusted_ns, long_jump: self.long_jump().or(before) })
+    }
+
+    /// As [`Self::expiry_time`], for a leader that is about to delete. It also respects a long jump
+    /// that most other members report, because it may have lost its own file.
+    pub(crate) fn expiry_time_of_leader(&self) -> Option<ExpiryTime> {
+        let mut time = self.expiry_time()?;
+        let reported = self.trusted_by_peers(self.own.steady_ns());
+        let mut jumps =
+            reported.iter().filter_map(|peer| peer.long_jump?.remainder_at(time.trusted_ns));
+        time.long_jump = time.long_jump.or_else(|| jumps.nth(reported.len() / 2));
+        Some(time)
+    }
+
+    /// The unconfirmed long jump that this node's trusted time has followed.
+    pub(crate) fn long_jump(&self) -> Option<LongJump> {
+        self.trusted_clock.state.locked().as_ref()?.0.long_jump()
+    }
+
     /// Whether this median shows that the clocks were reset.
     pub(super) fn is_unset(&self, median_ns: u64) -> bool {
         self.trusted_clock
@@ -142,10 +217,12 @@ impl ClusterClock {
 
     /// The jump that is not trusted yet, if there is one.
     pub(crate) fn doubt(&self) -> Option<PendingJump> {
-        let wait_ns = self.trusted_clock.state.locked().as_ref()?.0.wait_ns()?;
+        let (trust, _) = self.trusted_clock.state.locked().clone()?;
+        let wait_ns = trust.wait_ns()?;
         let median_ns = self.earliest()?;
         let trusted_ns = self.trusted_up_to(median_ns)?;
-        (trusted_ns < median_ns).then_some(PendingJump { median_ns, trusted_ns, wait_ns })
+        let is_long = trust.is_long_jump_to(median_ns);
+        (trusted_ns < median_ns).then_some(PendingJump { median_ns, trusted_ns, wait_ns, is_long })
     }
 
     /// Trusts the median, unless it is later than `up_to_ns`.
@@ -153,7 +230,7 @@ impl ClusterClock {
         if let Some(median) = self.earliest().filter(|median| *median <= up_to_ns)
             && let Some((trust, _)) = &mut *self.trusted_clock.state.locked()
         {
-            trust.trust_at_least(median);
+            trust.confirm(median);
         }
     }
 
@@ -165,12 +242,14 @@ impl ClusterClock {
         let (_, median) = self.median(&self.known.load());
         let bounds = median.earliest.zip(median.latest);
         let reported = self.trusted_by_peers(now_ns);
+        let their_jump = reported.iter().filter_map(|peer| peer.long_jump);
+        let their_jump = their_jump.max_by_key(|jump| jump.to_ns);
         if state.is_none() && bounds.is_some() {
             // A node that joins during a waiting period must not cut it short, so it begins with
             // the earliest trusted time of its peers.
             let (time_ns, at_ns) =
-                reported.first().map_or(self.trusted_clock.started, |told_ns| (*told_ns, now_ns));
-            *state = Some((TrustedTimeState::new(time_ns), at_ns));
+                reported.first().map_or(self.trusted_clock.started, |peer| (peer.time_ns, now_ns));
+            *state = Some((TrustedTimeState::inherited(time_ns, their_jump), at_ns));
         }
 
         let Some((trust, at_ns)) = &mut *state else { return };
@@ -180,21 +259,30 @@ impl ClusterClock {
         let Some((earliest, _)) = bounds else { return };
         // Adopt the latest time that more than half of the other members trust.
         if let Some(shared) = reported.iter().rev().nth(others / 2) {
-            trust.trust_at_least(earliest.min(*shared));
+            trust.adopt(earliest.min(shared.time_ns), their_jump);
         }
+        // A node that has missed a confirmation learns of it in the same way.
+        let settled = reported.iter().rev().filter(|peer| peer.long_jump.is_none()).nth(others / 2);
+        if let Some(settled) = settled {
+            trust.confirm(earliest.min(settled.time_ns));
+        }
+
         let lag = earliest.saturating_sub(trust.time_ns());
         metrics::gauge!("quorate_clock_unconfirmed_seconds").set(lag as f64 / 1e9);
     }
 
     /// The trusted times that other members have reported, ascending, and extrapolated to `now_ns`
     /// of the steady clock.
-    fn trusted_by_peers(&self, now_ns: u64) -> Vec<u64> {
+    fn trusted_by_peers(&self, now_ns: u64) -> Vec<PeerTrust> {
         let readings = self.readings.locked();
         let trusting = readings.values().filter(|reading| reading.trusted_ns > 0);
         let mut reported: Vec<_> = trusting
-            .map(|reading| reading.trusted_ns.saturating_add(now_ns.saturating_sub(reading.at_ns)))
+            .map(|reading| PeerTrust {
+                time_ns: reading.trusted_ns.saturating_add(now_ns.saturating_sub(reading.at_ns)),
+                long_jump: reading.long_jump,
+            })
             .collect();
-        reported.sort_unstable();
+        reported.sort_unstable_by_key(|peer| peer.time_ns);
         reported
     }
 }

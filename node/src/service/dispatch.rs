@@ -31,7 +31,7 @@ use quorate_protocol::{
 use super::{NodeServices, change::LostVote, malformed};
 use crate::{
     anti_entropy,
-    clock::{ReadTimesAndGrace, TimesAndGrace},
+    clock::{ReadTimesAndGrace, ReadTimesAndJump, TimesAndGrace, TimesAndJump},
     context::audit::{self, AuditEntry, describe},
     members::{directions, duplicates},
     meta::RaftOp,
@@ -72,6 +72,14 @@ pub(super) async fn dispatch(
             let median_ns = work.cx.clocks.now();
             Ok((ClockRead { wall_ns, median_ns }, Bytes::new()))
         }),
+        ReadTimes::OP if peer.minor >= ReadTimesAndJump::MINOR => {
+            answer!(ReadTimesAndJump, |_body| async move {
+                let grace_ns = work.cx.config.retention_grace_ns();
+                let rest = TimesAndGrace { times: work.read_times(), grace_ns };
+                // The jump is read last, so that a time after it never comes without it.
+                Ok(without_payload(TimesAndJump { rest, long_jump: work.cx.clocks.long_jump() }))
+            })
+        }
         ReadTimes::OP if peer.minor >= ReadTimesAndGrace::MINOR => {
             answer!(ReadTimesAndGrace, |_body| async move {
                 let grace_ns = work.cx.config.retention_grace_ns();

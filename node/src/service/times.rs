@@ -58,7 +58,15 @@ impl NodeServices {
                       and check the clocks";
         let trusted_ns = clocks.trusted().ok_or_else(|| self.cx.failure(Code::NotReady, detail))?;
         let median_ns = clocks.doubt().map_or(trusted_ns, |doubt| doubt.median_ns);
+        // The two times differ for as long as there is something to confirm.
+        let trusted_ns = clocks.long_jump().map_or(trusted_ns, |jump| jump.unjumped_ns);
         Ok(TimeConfirmed { median_ns, trusted_ns })
+    }
+
+    /// Reports expired groups that only a confirmation of the time will delete.
+    pub(crate) fn unconfirmed_time_notice(&self) -> Option<Notice> {
+        let detail = self.cx.clocks.expiry_time()?.describe_spared(&self.cx.meta.map())?;
+        Some(notice("time_unconfirmed", false, detail))
     }
 
     /// Reports a jump of the clocks that delays retention. A cluster that keeps all data for ever

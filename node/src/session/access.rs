@@ -183,6 +183,7 @@ pub const CHANGES: &[Rule] = &[
     change(60, "CreateGrownGroups", WRITE, Grant::Database),
     change(61, "CreateGrowingDatabase", Who::Nodes, Grant::None),
     change(62, "CreateGrowingPolicy", Who::Nodes, Grant::None),
+    change(63, "ExpireListedGroups", Who::Nodes, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

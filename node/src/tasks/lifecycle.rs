@@ -7,7 +7,7 @@
 //!
 //! Invariants: these tasks only propose. The metadata command decides which groups have expired and
 //! which are missing. Retention and the creation of groups have their own timers, so no other work
-//! delays them.
+//! delays them. After a long jump of the clocks, [`proposals`] leaves the earlier groups out.
 //!
 //! A *tombstone* is the map's record of a deleted group.
 
@@ -20,7 +20,7 @@ use quorate_protocol::{
     message::RaftRole,
 };
 
-use crate::{context::NodeContext, proposals, shard::ShardStore};
+use crate::{clock::ExpiryTime, context::NodeContext, proposals, shard::ShardStore};
 
 /// The timeout of one command, in ms.
 const TIMEOUT_MS: u32 = 10_000;
@@ -36,11 +36,13 @@ pub(crate) async fn expire(cx: Arc<NodeContext>) {
     let grace_ns = || cx.config.retention_grace_ns().max(cx.clocks.longest_grace_ns());
     loop {
         timer.tick().await;
-        let is_over = |now| is_due(&cx.meta.map(), now, grace_ns());
-        if cx.meta.role() == RaftRole::Leader && cx.clocks.trusted().is_some_and(is_over) {
+        let is_over = |time| is_due(&cx.meta.map(), time, grace_ns());
+        if cx.meta.role() == RaftRole::Leader
+            && cx.clocks.expiry_time_of_leader().is_some_and(is_over)
+        {
             // The clocks are read again, so that a clock that was corrected since deletes nothing.
             cx.read_clocks(Duration::ZERO).await;
-            if cx.clocks.trusted().is_some_and(is_over) {
+            if cx.clocks.expiry_time_of_leader().is_some_and(is_over) {
                 propose_change(&cx, Change::ExpireGroups { grace_ns: grace_ns() }).await;
             }
         }
@@ -85,10 +87,9 @@ fn has_old_tombstones(map: &ClusterMap, now: u64, keep_ns: u64) -> bool {
     map.policies().any(|policy| policy.deleted.iter().any(|stone| stone.is_old(now, keep_ns)))
 }
 
-/// Whether any group has expired.
-fn is_due(map: &ClusterMap, now: u64, grace_ns: u64) -> bool {
-    map.policies()
-        .any(|policy| policy.groups.iter().any(|group| policy.is_over(group, now, grace_ns)))
+/// Whether any group has expired that does not wait for the time to be confirmed.
+fn is_due(map: &ClusterMap, time: ExpiryTime, grace_ns: u64) -> bool {
+    time.expired(map, grace_ns).any(|group| !time.spares(group))
 }
 
 /// The policies that clients write to and whose present group ends soon without a successor, each
@@ -177,8 +178,9 @@ mod tests {
         let kept = map(&[(0, HOUR)], 2 * HOUR as u64);
         let over = 3 * HOUR as u64;
         let grace = 60;
-        assert!(!is_due(&kept, over + grace - 1, grace));
-        assert!(is_due(&kept, over + grace, grace));
-        assert!(!is_due(&map(&[(0, HOUR)], 0), u64::MAX, grace), "for ever");
+        let at = |trusted_ns| ExpiryTime { trusted_ns, long_jump: None };
+        assert!(!is_due(&kept, at(over + grace - 1), grace));
+        assert!(is_due(&kept, at(over + grace), grace));
+        assert!(!is_due(&map(&[(0, HOUR)], 0), at(u64::MAX), grace), "for ever");
     }
 }

@@ -69,6 +69,7 @@ impl Change {
             | Self::CreateGrownGroups { .. }
             | Self::CreateGrowingDatabase { .. }
             | Self::CreateGrowingPolicy { .. } => growth::MINOR,
+            Self::ExpireListedGroups { .. } => 11,
         }
     }
 

@@ -101,13 +101,17 @@ pub(super) fn precreate(
     Ok(Outcome::Done)
 }
 
-/// Deletes the groups that have been beyond their policy's retention for `grace_ns`.
+/// Deletes the groups that `may_delete` allows and that have been beyond their policy's retention
+/// for `grace_ns`. Then it forgets the deletion records that nothing needs any more.
 pub(super) fn expire(
     map: &mut ClusterMap,
     now_ns: u64,
     grace_ns: u64,
+    may_delete: &dyn Fn(GroupId) -> bool,
 ) -> Result<Outcome, ChangeRefusal> {
-    let is_over = |policy: &Policy, group: &Group| policy.is_over(group, now_ns, grace_ns);
+    let is_over = |policy: &Policy, group: &Group| {
+        policy.is_over(group, now_ns, grace_ns) && may_delete(group.id)
+    };
     let any_over = |policy: &&Policy| policy.groups.iter().any(|group| is_over(policy, group));
     let due: Vec<PolicyId> = map.policies().filter(any_over).map(|policy| policy.id).collect();
     for policy in due {
@@ -118,6 +122,8 @@ pub(super) fn expire(
             replace_with_tombstone(policy, group, now_ns, DeleteReason::Expired);
         }
     }
+
+    super::deletions::forget_spent(map, now_ns.saturating_sub(grace_ns));
     Ok(Outcome::Done)
 }
 

@@ -25,6 +25,7 @@ impl NodeServices {
 
         all.extend(self.clock_notice());
         all.extend(self.clock_jump_notice());
+        all.extend(self.unconfirmed_time_notice());
         all.extend(self.floor_notice());
         all.extend(self.disputed_notice());
         all.extend(self.journal_notice());
