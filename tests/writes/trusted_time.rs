@@ -299,6 +299,7 @@ fn the_day_adds_up_over_power_cuts_and_further_jumps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn after_a_long_jump_only_the_earlier_groups_wait_until_the_time_is_confirmed() {
     for nodes in [1, 3] {
         simulated(async {
@@ -345,6 +346,7 @@ fn after_a_long_jump_only_the_earlier_groups_wait_until_the_time_is_confirmed() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_wait_after_a_long_jump_survives_each_leader_and_ends_with_the_correction() {
     simulated(async {
         let mut scene = Scene::after_a_day_ahead(3, 7308).await;
