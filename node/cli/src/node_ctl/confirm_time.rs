@@ -13,7 +13,8 @@ use crate::{
 
 const ABOUT: &str = "\
 After its clocks have jumped ahead by more than an hour, or after it was off for that long, a cluster
-does not expire data by the new time until it has run with that time for a day. This command ends the wait.
+does not expire data by the new time until it has run with that time for a day. After more than a month,
+the shard groups from before the jump wait without a limit. This command ends both waits.
 It shows the cluster's time and the number of shard groups that will be deleted, and asks first.
   quorate node-ctl confirm-time";
 
