@@ -160,6 +160,7 @@ mod metadata {
     mod map_watchers;
     mod policies;
     mod policy_fields;
+    mod second_copy;
     mod truncated_groups;
     mod without_majority;
 }

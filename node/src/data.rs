@@ -11,6 +11,7 @@
 
 mod background;
 pub(crate) mod checksummed_json;
+mod lock_file;
 mod overwrite;
 pub(crate) mod place;
 mod presence;
@@ -27,7 +28,7 @@ use quorate_protocol::{
     id::{ClusterId, NodeId, Version},
     map::{ClusterMap, Node},
 };
-use quorate_segment::lock::{Lock, LockError};
+use quorate_segment::lock::Lock;
 use rustix::{
     fs::{Access, access},
     io::Errno,
@@ -293,10 +294,7 @@ impl DataDir {
             let _ = disk.sync_directory(directory_of(created));
         }
 
-        let lock = Lock::take(&path.join(LOCK)).map_err(|error| match error {
-            LockError::Held(_) => DataError::Locked(path.to_owned()),
-            LockError::Io(source) => DataError::Io { path: path.join(LOCK), source },
-        })?;
+        let lock = lock_file::take(path)?;
         Ok(Self {
             path: path.to_owned(),
             disk,
@@ -313,8 +311,17 @@ impl DataDir {
     /// It does not look into the shards, because there may be many, and each unreadable shard is
     /// reported by itself.
     pub(crate) fn check_rights(&self) -> Result<(), DataError> {
-        const OWN_ENTRIES: [&str; 8] =
-            [LOCK, "identity.json", "version", "reset.key", "meta", "journal", "handoff", "stored"];
+        const OWN_ENTRIES: [&str; 9] = [
+            LOCK,
+            "identity.json",
+            "version",
+            "reset.key",
+            "meta",
+            "meta.copy",
+            "journal",
+            "handoff",
+            "stored",
+        ];
         check_rights(&self.join("shards"), false)?;
         OWN_ENTRIES.iter().try_for_each(|name| check_rights(&self.join(name), true))
     }

@@ -18,6 +18,7 @@ mod contacts;
 mod error;
 mod exit_history;
 mod join;
+mod metadata_copy;
 mod open;
 mod pending_hints;
 mod salvage;
@@ -197,6 +198,7 @@ impl Node {
         data.check_rights()?;
         data.check_unshared()?;
         data.make_queues_private();
+        metadata_copy::restore_if_lost(&data)?;
         let mut identity = salvage::identity(&data, &world, &cluster_name, &name)?;
         if identity.left {
             return Err(StartError::Left { name });
@@ -452,6 +454,13 @@ impl Node {
                 return why;
             }
         }
+    }
+
+    /// Whether the node has a second copy of its metadata, with which a restart repairs damage.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_metadata_copy(&self) -> bool {
+        self.services.cx.meta.has_copy()
     }
 
     /// Tells the node of a gateway in its process, so that the status shows which nodes that

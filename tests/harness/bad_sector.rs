@@ -7,9 +7,13 @@
 //! mounted, a line says so, which `.ci/run` takes for a failure.
 
 use std::{
-    fs::File,
+    ffi::OsString,
+    fs::{self, File},
     io::{Read, Write},
-    os::unix::fs::{FileExt, MetadataExt},
+    os::{
+        fd::AsRawFd,
+        unix::fs::{FileExt, MetadataExt},
+    },
     path::{Path, PathBuf},
     process::Command,
     sync::{
@@ -40,7 +44,9 @@ const INIT: u32 = 26;
 /// A file that is served through FUSE.
 #[derive(Debug)]
 pub struct BadSector {
-    path: PathBuf,
+    /// The file's directory, which the node may rename.
+    directory: File,
+    name: OsString,
     lost_page: Arc<AtomicU64>,
 }
 
@@ -64,22 +70,29 @@ impl BadSector {
         let lost_page = Arc::new(AtomicU64::new(NO_PAGE));
         let server = Server { file, lost_page: Arc::clone(&lost_page) };
         thread::spawn(move || server.serve(device));
-        Some(Self { path: path.to_owned(), lost_page })
+        let directory = File::open(path.parent().unwrap()).unwrap();
+        Some(Self { directory, name: path.file_name().unwrap().to_owned(), lost_page })
+    }
+
+    /// Where the file is now.
+    fn path(&self) -> PathBuf {
+        let link = format!("/proc/self/fd/{}", self.directory.as_raw_fd());
+        fs::read_link(link).unwrap().join(&self.name)
     }
 
     /// Fails all reads of a page from now on, until it is written again.
     pub fn lose(&self, page: u64) {
         self.lost_page.store(page, Ordering::SeqCst);
         // FUSE drops a file from the page cache and from all maps when it is opened.
-        File::open(&self.path).unwrap();
+        File::open(self.path()).unwrap();
     }
 }
 
 impl Drop for BadSector {
     fn drop(&mut self) {
-        let unmounted = Command::new("umount").arg("-l").arg(&self.path).status();
+        let unmounted = Command::new("umount").arg("-l").arg(self.path()).status();
         if !unmounted.is_ok_and(|status| status.success()) {
-            eprintln!("{} is still mounted", self.path.display());
+            eprintln!("{} is still mounted", self.path().display());
         }
     }
 }

@@ -420,6 +420,12 @@ impl Processes {
         }
     }
 
+    /// Like [`Self::kill`], for a node that may have ended by itself.
+    pub async fn end(&mut self, id: NodeId) {
+        let mut process = self.member_mut(id).process.take().unwrap();
+        timeout(TIME_LIMIT, process.child.kill()).await.unwrap().unwrap();
+    }
+
     /// Asks a node to stop, and waits until it has ended well.
     pub async fn terminate(&mut self, id: NodeId) {
         self.signal(id, Signal::TERM);

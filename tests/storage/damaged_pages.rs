@@ -1,6 +1,7 @@
 //! Each page of a single node's shard is zeroed, gets a flipped bit, or becomes unreadable, while
 //! the node runs or while it is stopped. Every query is complete or fails, every backup that
-//! succeeds restores all values, and the node keeps serving its other shard.
+//! succeeds restores all values, and the node keeps serving its other shard. The same damage of its
+//! metadata, or of the second copy of that, loses nothing and brings nothing back.
 
 use std::{
     fs::{self, File},
@@ -19,6 +20,7 @@ use quorate_tests::harness::{
     process::Processes,
 };
 use tempfile::TempDir;
+use tokio::time::timeout;
 
 use crate::command::metrics_and_health::get;
 
@@ -35,10 +37,16 @@ dense_after_ms = 1000
 segment_bytes = 65536
 ";
 const DAY_S: u64 = 86_400;
+/// How long a change may take before its node is killed, which leaves its outcome open.
+const CHANGE_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The databases, each of which has one shard.
 const FINISHED: &str = "finished";
 const OPEN: &str = "open";
+
+/// A database that was dropped, and a token that was revoked, by the last changes of the metadata.
+const DROPPED: &str = "dropped";
+const REVOKED: &str = "revoked";
 
 /// They use the sorted keys, a posting list, all posting lists, and the names in the index.
 const QUERIES: [&str; 4] = [
@@ -56,9 +64,18 @@ enum Damage {
     Unreadable,
 }
 
+/// The file that is damaged.
+#[derive(Clone, Copy, Debug)]
+enum Target {
+    /// The shard of this database.
+    Shard(&'static str),
+    /// This file of metadata, below the data directory.
+    Metadata(&'static str),
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Case {
-    database: &'static str,
+    target: Target,
     page: u64,
     damage: Damage,
     while_running: bool,
@@ -133,6 +150,17 @@ impl Original {
         let finished = fill(&cluster, FINISHED, today - 9 * DAY_S).await;
         let open = fill(&cluster, OPEN, today + DAY_S).await;
 
+        let changes: [&[&str]; 4] = [
+            &["db", "create", DROPPED],
+            &["token", "create", REVOKED, "--role", "admin"],
+            &["db", "drop", DROPPED],
+            &["token", "revoke", REVOKED],
+        ];
+        for words in changes {
+            let ended = cluster.quorate(words).await;
+            assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+        }
+
         wait_until("both shards are stored", async || {
             let (_, metrics) = get(cluster.http(ONE), "/metrics").await;
             let has = |line| metrics.lines().any(|found| found == line);
@@ -147,17 +175,25 @@ impl Original {
         if database == FINISHED { &self.finished } else { &self.open }
     }
 
-    fn cases(&self) -> Vec<Case> {
+    /// The file of a target, below the data directory.
+    fn file(&self, target: Target) -> &Path {
+        match target {
+            Target::Shard(database) => &self.shard(database).file,
+            Target::Metadata(file) => Path::new(file),
+        }
+    }
+
+    fn cases(&self, targets: [Target; 2]) -> Vec<Case> {
         let dice = Dice::new(1);
         let mut cases = Vec::new();
-        for database in [FINISHED, OPEN] {
-            let file = self.cluster.data(ONE).join(&self.shard(database).file);
+        for target in targets {
+            let file = self.cluster.data(ONE).join(self.file(target));
             for page in 0..fs::metadata(file).unwrap().len() / PAGE_BYTES {
                 for while_running in [true, false] {
                     let flipped = Damage::Flipped(dice.below(u64::MAX));
                     for damage in [Damage::Zeroed, flipped, Damage::Unreadable] {
                         let backs_up_first = dice.below(2) == 0;
-                        cases.push(Case { database, page, damage, while_running, backs_up_first });
+                        cases.push(Case { target, page, damage, while_running, backs_up_first });
                     }
                 }
             }
@@ -197,34 +233,38 @@ impl Case {
     }
 
     /// Returns whether a query has failed.
-    async fn check_queries(&self, cluster: &Processes, original: &Original) -> bool {
-        let found = answers(cluster, self.database).await;
-        for (found, expected) in found.iter().zip(&original.shard(self.database).answers) {
+    async fn check_queries(
+        &self,
+        cluster: &Processes,
+        original: &Original,
+        database: &str,
+    ) -> bool {
+        let found = answers(cluster, database).await;
+        for (found, expected) in found.iter().zip(&original.shard(database).answers) {
             assert!(found.as_ref().is_none_or(|found| found == expected), "{self:?}: {found:?}");
         }
         found.contains(&None)
     }
 
-    async fn check_backup(&self, cluster: &Processes, original: &Original) {
+    async fn check_backup(&self, cluster: &Processes, original: &Original, database: &str) {
         let directory = cluster.root().join("backup");
         let directory = directory.to_str().unwrap();
         if run(cluster, &["backup", directory]).await.is_none() {
             return;
         }
 
-        let words = ["restore", directory, "--database", self.database, "--as", "restored"];
+        let words = ["restore", directory, "--database", database, "--as", "restored"];
         let restored = cluster.quorate(&words).await;
         assert_eq!(restored.code, Some(0), "{self:?}: {}", restored.stderr);
         let all = run(cluster, &["ql", "restored", QUERIES[0]]).await;
-        let expected = &original.shard(self.database).answers[0];
+        let expected = &original.shard(database).answers[0];
         assert!(all.as_ref() == Some(expected), "{self:?}: the restore differs");
     }
 
-    /// Returns whether the damage has failed a query, or `None` if it cannot be done here.
+    /// Returns whether the node has noticed the damage, or `None` if it cannot be done here.
     async fn check(&self, original: &Original) -> Option<bool> {
-        let shard = original.shard(self.database);
         let root = original.copy();
-        let file = root.path().join("data-n1").join(&shard.file);
+        let file = root.path().join("data-n1").join(original.file(self.target));
         let sector = match self.damage {
             Damage::Unreadable => Some(BadSector::mount(&file)?),
             _ => None,
@@ -237,46 +277,96 @@ impl Case {
         // It is unmounted before the cluster's directory is removed.
         let sector = sector;
         if self.while_running {
-            run(&cluster, &["ql", self.database, QUERIES[1]]).await.unwrap();
+            let database = if let Target::Shard(database) = self.target { database } else { OPEN };
+            run(&cluster, &["ql", database, QUERIES[1]]).await.unwrap();
             self.apply(&file, sector.as_ref());
         }
 
+        Some(match self.target {
+            Target::Shard(database) => self.check_shard(&mut cluster, original, database).await,
+            Target::Metadata(_) => self.check_metadata(&mut cluster, original).await,
+        })
+    }
+
+    /// Returns whether the damage has failed a query.
+    async fn check_shard(
+        &self,
+        cluster: &mut Processes,
+        original: &Original,
+        database: &str,
+    ) -> bool {
         if self.backs_up_first {
-            self.check_backup(&cluster, original).await;
+            self.check_backup(cluster, original, database).await;
         }
-        let has_failed = self.check_queries(&cluster, original).await;
+        let has_failed = self.check_queries(cluster, original, database).await;
         if !self.backs_up_first {
-            self.check_backup(&cluster, original).await;
+            self.check_backup(cluster, original, database).await;
         }
 
-        let other = if self.database == FINISHED { OPEN } else { FINISHED };
-        let served = run(&cluster, &["ql", other, QUERIES[1]]).await;
+        let other = if database == FINISHED { OPEN } else { FINISHED };
+        let served = run(cluster, &["ql", other, QUERIES[1]]).await;
         let expected = &original.shard(other).answers[1];
         assert_eq!(served.as_ref(), Some(expected), "{self:?}:\n{}", cluster.log(ONE));
 
         // A late point, which an orderly stop folds, must not turn the damage into a silent loss.
-        write(&cluster, self.database, &format!("late v=1 {}\n", shard.start), "1s").await;
+        let late = format!("late v=1 {}\n", original.shard(database).start);
+        write(cluster, database, &late, "1s").await;
         cluster.terminate(ONE).await;
         cluster.restart(ONE).await;
-        self.check_queries(&cluster, original).await;
-        Some(has_failed)
+        self.check_queries(cluster, original, database).await;
+        has_failed
     }
+
+    /// Returns whether the node has replaced one of the two files.
+    async fn check_metadata(&self, cluster: &mut Processes, original: &Original) -> bool {
+        // A change meets the damage of a running node, whose process may end from it.
+        let created = timeout(CHANGE_PATIENCE, run(cluster, &["db", "create", "late"])).await;
+        let is_created = matches!(created, Ok(Some(_)));
+        cluster.end(ONE).await;
+        cluster.restart(ONE).await;
+
+        let context = || format!("{self:?}:\n{}", cluster.log(ONE));
+        for database in [FINISHED, OPEN] {
+            let found = run(cluster, &["ql", database, QUERIES[0]]).await;
+            assert!(found.as_ref() == Some(&original.shard(database).answers[0]), "{}", context());
+        }
+        let databases = run(cluster, &["db", "ls"]).await.unwrap();
+        assert!(!databases.contains(DROPPED), "{}", context());
+        assert!(!is_created || databases.contains("late"), "{}", context());
+        let tokens = run(cluster, &["token", "ls", "--json"]).await.unwrap();
+        assert!(!tokens.contains(&format!("\"{REVOKED}\"")), "{}", context());
+
+        assert!(run(cluster, &["db", "create", "next"]).await.is_some(), "{}", context());
+        assert!(cluster.data(ONE).join("meta.copy/data.mdb").exists(), "{}", context());
+        cluster.log(ONE).contains("second copy")
+    }
+}
+
+/// Checks every `step`th case, and that the node has noticed the damage of several.
+fn check_sample(targets: [Target; 2], step: usize) {
+    real_within(Duration::from_secs(soak_or(600, 4 * 3600)), async {
+        let original = Original::make().await;
+        let all = original.cases(targets);
+        assert!(all.len() > 5 * step, "{} cases", all.len());
+
+        // The step is a prime, so the sample has each kind of damage at both times.
+        let mut noticed = 0;
+        for case in all.iter().step_by(soak_or(step, 1)) {
+            let Some(is_noticed) = case.check(&original).await else { return };
+            noticed += usize::from(is_noticed);
+        }
+        assert!(noticed > 2, "the node has noticed only {noticed} cases");
+    });
 }
 
 #[test]
 #[ignore = "slow"]
 fn whatever_page_is_damaged_each_query_and_backup_is_complete_or_fails() {
-    real_within(Duration::from_secs(soak_or(600, 4 * 3600)), async {
-        let original = Original::make().await;
-        let all = original.cases();
-        assert!(all.len() > 200, "{} cases", all.len());
+    check_sample([FINISHED, OPEN].map(Target::Shard), 37);
+}
 
-        // The step is a prime, so the sample has each kind of damage at both times.
-        let mut failures = 0;
-        for case in all.iter().step_by(soak_or(37, 1)) {
-            let Some(has_failed) = case.check(&original).await else { return };
-            failures += usize::from(has_failed);
-        }
-        assert!(failures > 2, "only {failures} cases have failed a query");
-    });
+#[test]
+#[ignore = "slow"]
+fn whatever_page_of_the_metadata_is_damaged_nothing_is_lost_or_comes_back() {
+    check_sample(["meta/data.mdb", "meta.copy/data.mdb"].map(Target::Metadata), 13);
 }

@@ -51,6 +51,8 @@ const EXEMPT: &[(&str, &str)] = &[
     ),
     ("node/queues/src/journal/spare.rs", "reused segments"),
     ("node/disk/src/lmdb/lock.rs", "a lock"),
+    ("node/meta/src/second_copy.rs", "a file of LMDB, synced before it is installed"),
+    ("node/src/data/lock_file.rs", "a lock"),
     ("node/cli/src/bench/", "scratch files"),
     ("node/cli/src/children.rs", "a log"),
     ("node/cli/src/dev/directory.rs", "a lock"),

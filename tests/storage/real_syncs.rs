@@ -130,6 +130,7 @@ fn a_node_syncs_its_metadata_journal_shards_hints_and_marks() {
         let trace = Trace::read(&file);
         let shard_file = format!("data-n1/shards/{shard}/data.mdb");
         trace.assert_stored("data-n1/meta/data.mdb", DATABASE, started, created);
+        trace.assert_stored("data-n1/meta.copy/data.mdb", DATABASE, started, created);
         trace.assert_stored("data-n1/journal/", "in the journal", created, written);
         trace.assert_stored(&shard_file, "in the journal", created, folded);
         trace.assert_stored("data-n1/handoff/2/", "in a hint", folded, hinted);

@@ -342,7 +342,15 @@ async fn run_once(
         () = stop.requested() => {}
         () = node.left() => {}
         () = node.outlived() => again = true,
-        why = node.broken() => broken = Some(why),
+        why = node.broken() => {
+            // The only voter may have no supervisor, and its start repairs the metadata.
+            again = node.has_metadata_copy();
+            if again {
+                tracing::error!("the metadata store of this node has stopped ({why})");
+            } else {
+                broken = Some(why);
+            }
+        }
         () = notices::show(&node, args.serving.config.as_deref()) => {}
         () = hosted::show_renewal_errors(&node, gateway.as_ref()) => {}
         () = reload(&node, gateway.as_ref(), args, settings, hangups) => {}

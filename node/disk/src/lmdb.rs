@@ -47,7 +47,7 @@ use quorate_memory::{MutexExt, ignore_poison};
 
 pub use self::error::EnvError;
 pub use self::{
-    audit::{Audit, last_commits},
+    audit::{Audit, last_commit, last_commits},
     files::{is_uninitialized, read_through},
     lock::{lock_bytes, move_lock, remove_lock},
 };

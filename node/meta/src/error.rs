@@ -140,7 +140,7 @@ pub enum StoreError {
     /// A checksum or an invariant does not hold.
     #[error(
         "the metadata has a corrupt {what}; help: restart the node to restore the metadata from \
-         the other members"
+         its second copy or the other members"
     )]
     Corrupt {
         /// Which record.

@@ -11,7 +11,8 @@
 //!   `version_gate` holds back the commands that some member does not know yet, and `map_history`
 //!   sends the changes of the map to its watchers, as far as `visibility` lets them see.
 //! - `store`, `rows`, `log` and `machine` keep the log and the map on disk. `inspect` checks the
-//!   file before it is opened, and `stall` waits while the disk is full.
+//!   file before it is opened, and `stall` waits while the disk is full. The only voter keeps a
+//!   `second_copy` of the file, and `copy_verdict` says when that replaces it.
 //! - `network` and `serve` carry Raft's messages, `message` has their encodings, and `links` finds
 //!   a way around a link that does not work. `metrics` reads the state of Raft.
 //! - `membership` makes voters of the nodes that have joined. `raft_control` asks which voters are
@@ -37,6 +38,7 @@
 mod authors;
 mod command;
 mod config;
+mod copy_verdict;
 mod election;
 mod error;
 mod forced_recovery;
@@ -67,6 +69,7 @@ mod resident;
 mod resign;
 mod restoring;
 mod rows;
+mod second_copy;
 mod serve;
 mod stall;
 mod start;
@@ -115,6 +118,7 @@ use store::MetaStore;
 #[doc(hidden)]
 pub use self::{
     authors::{Author, revoked_by},
+    copy_verdict::{CopyVerdict, judge_copy},
     forced_recovery::{Gap, former_map},
     former::Former,
     inspect::{Intact, Stored, inspect},
@@ -122,6 +126,7 @@ pub use self::{
     network::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture},
     removal_advice::if_gone_for_good,
     restoring::unfinished_restore,
+    second_copy::{CommitWitness, remove_copy},
     stall::Trouble,
     state::{NearlyFull, Withdrawn, may_forget, placed_owners, with_wish, withdraw},
     visibility::{limits, visible},
@@ -500,7 +505,7 @@ impl Meta {
     /// Whether a restart on the same files may help after the Raft group has stopped.
     #[must_use]
     pub fn restart_helps(&self) -> bool {
-        self.failure().is_some() && !self.stall.is_damaged()
+        self.failure().is_some() && (!self.stall.is_damaged() || self.has_copy())
     }
 
     /// What is wrong with the disk of the metadata, if anything.

@@ -25,12 +25,15 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{command::MetaRaft, election::ElectionTimer, error::StoreError, store::MetaStore};
+use super::{
+    command::MetaRaft, election::ElectionTimer, error::StoreError, second_copy::CopyStatus,
+    store::MetaStore,
+};
 use crate::lmdb::EnvError;
 
 /// Pause between attempts to write.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Pause between attempts to take the reserve again.
+/// Pause between attempts to take the reserve again, or to make the second copy.
 const RESERVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How often the timer of [`super::election`] is reset during a stall. Shorter than any election
 /// timeout.
@@ -49,12 +52,18 @@ struct DiskStatus {
     is_reserve_short: bool,
     /// See [`super::resign`].
     has_resigned: bool,
+    copy: CopyStatus,
 }
 
 impl DiskStatus {
     /// Whether Raft's timers must stand still.
     const fn is_quiet(&self) -> bool {
         self.waiting > 0 || self.has_resigned
+    }
+
+    /// Whether the reserve or the second copy is missing.
+    const fn lacks_provisions(&self) -> bool {
+        self.is_reserve_short || matches!(self.copy, CopyStatus::Missing { .. })
     }
 }
 
@@ -141,6 +150,15 @@ impl DiskStallTracker {
         });
     }
 
+    pub(super) fn copy_status(&self) -> CopyStatus {
+        self.state.borrow().copy.clone()
+    }
+
+    pub(super) fn set_copy_status(&self, status: CopyStatus) {
+        self.state
+            .send_if_modified(|state| std::mem::replace(&mut state.copy, status) != state.copy);
+    }
+
     pub(super) fn is_withdrawn(&self) -> bool {
         self.is_withdrawn.load(Ordering::Relaxed)
     }
@@ -169,7 +187,15 @@ impl DiskStallTracker {
         let dir = self.dir.display();
         let mib = self.reserve.div_ceil(1 << 20);
         let (stops, detail) = match &*state {
-            DiskStatus { waiting: 0, is_reserve_short: false, .. } => return None,
+            DiskStatus { waiting: 0, is_reserve_short: false, copy, .. } => {
+                let CopyStatus::Missing { is_disk_full, cause } = copy else { return None };
+                let advice = if *is_disk_full { "free some space on" } else { "check" };
+                let detail = format!(
+                    "the metadata has no second copy ({cause}): {advice} the disk of {dir}, and \
+                     the node makes one by itself"
+                );
+                return Some(Trouble { full: *is_disk_full, stops: false, detail });
+            }
             DiskStatus { waiting: 0, .. } => (
                 false,
                 format!(
@@ -211,8 +237,8 @@ pub struct Trouble {
 /// Keeps Raft quiet while a write waits or the node has resigned.
 ///
 /// Afterwards it keeps Raft from campaigning for `grace_period`, because Raft's timers would
-/// mistake this node's own pause for the leader's silence. Takes the reserve again when there is
-/// room. Runs until `cancel`.
+/// mistake this node's own pause for the leader's silence. Takes the reserve again and makes a
+/// missing second copy when there is room. Runs until `cancel`.
 pub(super) async fn hold(
     raft: MetaRaft,
     store: MetaStore,
@@ -223,16 +249,16 @@ pub(super) async fn hold(
     let stall = Arc::clone(&store.stall);
     let work = async {
         loop {
-            stall.until(|state| state.is_quiet() || state.is_reserve_short).await;
+            stall.until(|state| state.is_quiet() || state.lacks_provisions()).await;
             if !stall.state.borrow().is_quiet() {
-                // Only the reserve is short. Try to take it again after a pause.
+                // Only the reserve or the copy is missing. Try again after a pause.
                 let begins = stall.until(DiskStatus::is_quiet);
                 if timeout(RESERVE_RETRY_DELAY, begins).await.is_err() {
                     let taken = store.run(|store| {
                         store.take_reserve();
-                        Ok(())
+                        store.retry_copy()
                     });
-                    // This fails only when the runtime is stopping.
+                    // The next commit reports a stale copy that cannot be removed.
                     let _ = taken.await;
                 }
                 continue;

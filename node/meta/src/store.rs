@@ -11,16 +11,21 @@
 //! map    row key (see rows.rs)    -> crc32 u32 LE | postcard(row)
 //! ```
 
-use std::{fs, path::Path, sync::Arc};
+use std::{
+    fs,
+    path::Path,
+    sync::{Arc, Mutex},
+};
 
 use heed::{RoTxn, RwTxn};
+use quorate_memory::MutexExt;
 use quorate_protocol::encoding;
 use quorate_segment::disk::{Disk, SystemDisk, directory_of};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     MetaConfig, error::StoreError, log_table::LogTable, resident::RecordCache,
-    stall::DiskStallTracker,
+    second_copy::SecondCopy, stall::DiskStallTracker,
 };
 use crate::{
     disk_watch::{Call, DiskWatch},
@@ -43,15 +48,17 @@ pub(super) const FORMAT_KEY: &str = "format";
 pub(super) const TABLES: [&str; 3] = ["log", "state", "map"];
 
 /// Reader slots; LMDB's own default.
-const MAX_READERS: u32 = 126;
+pub(super) const MAX_READERS: u32 = 126;
 
 /// The open environment.
 #[derive(Clone)]
 pub(super) struct MetaStore {
+    /// This field comes before `env`, so that the copy is closed once [`Self::close`] says so.
+    pub(super) copy: Arc<Mutex<Option<SecondCopy>>>,
     env: Arc<Environment<3>>,
     executor: Executor,
     /// Bytes that the file has in reserve for when the disk is full.
-    reserve: u64,
+    pub(super) reserve: u64,
     /// Tracks the calls that wait for a full or failing disk.
     pub(super) stall: Arc<DiskStallTracker>,
     pub(super) disk: DiskWatch,
@@ -124,6 +131,7 @@ impl MetaStore {
         let env = Arc::new(Environment::open(dir, limits, TABLES)?);
         let stall = Arc::new(DiskStallTracker::new(dir, config.reserve_bytes));
         let store = Self {
+            copy: Arc::default(),
             env,
             executor,
             disk: DiskWatch::default(),
@@ -218,8 +226,8 @@ impl MetaStore {
         }
     }
 
-    /// Runs `work` in one transaction and commits it, synced. `work` may run more than once, and
-    /// only its last run counts.
+    /// Runs `work` in one transaction and commits it, synced. `work` may run more than once, also
+    /// on the second copy, so it must change nothing but the tables.
     pub(super) fn write<T>(
         &self,
         mut work: impl FnMut(&MetaTables, &mut RwTxn<'_>) -> Result<T, StoreError>,
@@ -228,11 +236,12 @@ impl MetaStore {
             |error: std::io::Error| EnvError::Sync { path: "meta".into(), source: error.into() };
         self.disk.simulate_failure().map_err(failed)?;
         let _running = self.disk.begin(Call::Metadata);
+        let mut copy = self.copy.locked();
 
         // `Environment::write` passes on only heed's errors. Any other error of `work` is kept in
         // `own`, and a placeholder aborts the transaction.
         let mut own = None;
-        let written = self.env.write(|txn, tables| {
+        let mut body = |txn: &mut RwTxn<'_>, tables: &[Table; 3]| {
             work(&MetaTables::of(tables), txn).map_err(|error| match error {
                 StoreError::Lmdb(error) => error,
                 error => {
@@ -240,12 +249,15 @@ impl MetaStore {
                     heed::Error::Encoding("see the store's own error".into())
                 }
             })
-        });
+        };
 
-        match written {
+        match self.env.write(&mut body) {
             Ok(done) => {
                 self.record_cache.renew(self);
                 self.take_reserve();
+                if let Some(copy) = &mut *copy {
+                    copy.follow(self, &mut |txn, tables| body(txn, tables).map(drop))?;
+                }
                 Ok(done)
             }
             Err(error) => {

@@ -5,6 +5,7 @@
 
 mod full;
 mod leaders;
+mod second_copy;
 mod stores;
 
 use std::{

@@ -12,7 +12,6 @@
 
 use std::{
     fs, io,
-    io::Write,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::UNIX_EPOCH,
@@ -28,11 +27,11 @@ pub(crate) const PLACE_FILE: &str = "place.json";
 pub(crate) const TWIN_FILE: &str = "twin.json";
 pub(crate) const RELEASE_FILE: &str = "taken-over";
 /// The prefix of the line in `LOCK` that holds the start id, which identifies one process of the
-/// node. Every release empties that file when it takes the lock.
+/// node. Every release removes that line when it takes the lock.
 const START_ID_PREFIX: &str = "start ";
 /// The entries of a data directory that no other directory may share.
-const EXCLUSIVE_ENTRIES: [&str; 6] =
-    ["identity.json", "meta", "journal", "shards", "stored", "handoff"];
+const EXCLUSIVE_ENTRIES: [&str; 7] =
+    ["identity.json", "meta", "meta.copy", "journal", "shards", "stored", "handoff"];
 /// The deepest file of a store is `shards/N/dense/data.mdb`.
 const STORE_DEPTH: usize = 3;
 
@@ -203,7 +202,7 @@ fn write(file: &Path, value: &impl Serialize) -> io::Result<()> {
 }
 
 /// Reads from `LOCK` the id of the last node process that used the directory. Returns `None` if an
-/// earlier release or a tool has locked the directory since, because that empties the file.
+/// earlier release or a tool has locked the directory since, because that removes the id.
 pub(crate) fn last_start(data: &Path) -> Option<u128> {
     let text = fs::read_to_string(data.join(LOCK)).ok()?;
     let digits = text.lines().find_map(|line| line.strip_prefix(START_ID_PREFIX))?;
@@ -252,7 +251,7 @@ impl DataDir {
     /// Writes the id of this process into `LOCK`, so that commands can tell it from another process
     /// that runs as the same node. Errors are ignored, because a full disk must not stop the start.
     pub(crate) fn note_start(&self, start: u128) {
-        let _ = self.lock.file().write_all(format!("{START_ID_PREFIX}{start:032x}\n").as_bytes());
+        let _ = self.write_start_line(&format!("{START_ID_PREFIX}{start:032x}\n"));
     }
 }
 

@@ -10,7 +10,7 @@ use quorate_protocol::id::Version;
 use quorate_transport::pool::Pool;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{NodeEnv, StartError, exit_history, pending_hints, succession};
+use super::{NodeEnv, StartError, exit_history, metadata_copy, pending_hints, succession};
 use crate::{
     anti_entropy::AntiEntropy,
     arrivals::ArrivalLedger,
@@ -182,6 +182,7 @@ pub(super) async fn open(
     )
     .await?
     .watched_by(data.watch().clone());
+    metadata_copy::keep(&data, &meta)?;
     clocks.resume(&data, &meta);
     if lost_metadata {
         meta.set_forgotten(true).await?;

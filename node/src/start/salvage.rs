@@ -3,10 +3,11 @@
 //!
 //! Invariants: a directory that has belonged to a cluster never founds one. A node that is the only
 //! voter by its metadata first asks whether the cluster has grown. A lost identity is rebuilt from
-//! the metadata. If the metadata is lost too, the node joins under a new id. Lost metadata is
-//! replaced by an empty store that records the loss, and the node then neither votes nor leads
-//! until it has the log back ([`crate::members::catch_up`]). A crash at any moment leaves a
-//! directory that the next start treats in the same way.
+//! the metadata. If the metadata is lost too, the node joins under a new id. Lost metadata that
+//! [`super::metadata_copy`] has not restored is replaced by an empty store that records the loss,
+//! and the node then neither votes nor leads until it has the log back
+//! ([`crate::members::catch_up`]). A crash at any moment leaves a directory that the next start
+//! treats in the same way.
 
 use std::{fs, io, sync::Arc};
 
@@ -32,7 +33,7 @@ use crate::{
 };
 
 /// The directory that keeps the last metadata that could not be used.
-const DAMAGED_META_DIR: &str = "meta.damaged";
+pub(super) const DAMAGED_META_DIR: &str = "meta.damaged";
 
 /// Reads all the metadata of a directory, to check that it is intact.
 pub(super) fn inspect(data: &DataDir) -> Result<Stored, StartError> {

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use super::metadata_copy;
 use crate::{
     anti_entropy, hint_delivery, leaving,
     members::{
@@ -40,6 +41,9 @@ pub(super) fn spawn_tasks(services: &Arc<NodeServices>) {
     cx.spawn(tasks::expire_hints(Arc::clone(cx), Arc::clone(handoff), Arc::clone(marks)));
     cx.spawn(tasks::hint_space::run(Arc::clone(cx), Arc::clone(handoff), Arc::clone(marks)));
 
+    if let Some(report) = metadata_copy::report(services) {
+        cx.spawn(report);
+    }
     cx.spawn(repair::oversized::task(Arc::clone(repairs), &services.data));
     cx.spawn(repair::damage::keep_marks(Arc::clone(repairs)));
     cx.spawn(repair::marks::work_off(Arc::clone(repairs)));

@@ -9,7 +9,7 @@ use std::{fs, io, path::Path};
 
 use quorate_protocol::succession::Kin;
 
-use super::{StartError, salvage};
+use super::{StartError, metadata_copy, salvage};
 use crate::{
     data::{DataDir, NodeIdentity},
     disk::{self, SystemDisk},
@@ -31,6 +31,9 @@ pub(super) fn begin(data: &DataDir, identity: &mut NodeIdentity) -> Result<(), S
     // founder of a recovered cluster keeps it.
     let former = identity.cluster();
     identity.founder = false;
+    if succession.is_old || !succession.recovers {
+        metadata_copy::remove(data)?;
+    }
     if succession.is_old {
         match fs::remove_dir_all(data.join("meta")) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -123,7 +123,7 @@ fn owner(path: &Path) -> Owner {
         LOCK_FILE | IDENTITY_FILE | "version" | "reset.key" | "running" | "restarted"
         | "compared" | "members.json" | "time" | "bounds" | "queues.json" | "handover"
         | PLACE_FILE | RELEASE_FILE | TWIN_FILE | LOST_RECORDS_FILE => Owner::Quorate,
-        "meta" | "meta.damaged" => Owner::Mixed(of_environment),
+        "meta" | "meta.damaged" | "meta.copy" | "meta.copy.unused" => Owner::Mixed(of_environment),
         "former" => Owner::Mixed(|path| match final_name(path).split_once('-') {
             Some((cluster, _)) if u128::from_str_radix(cluster, 16).is_ok() => {
                 Owner::Mixed(of_environment)

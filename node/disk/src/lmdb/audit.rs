@@ -395,6 +395,18 @@ pub fn last_commits(file: &File) -> io::Result<Vec<u8>> {
     Ok(both)
 }
 
+/// The id of the last commit of the environment in `directory`, according to its meta pages.
+///
+/// # Errors
+/// [`EnvError::Damaged`] or [`EnvError::Unreadable`], or the file cannot be opened.
+pub fn last_commit(directory: &Path) -> Result<u64, EnvError> {
+    let path = directory.join(DATA_FILE);
+    let file = File::open(&path)
+        .map_err(|error| EnvError::Open { path: directory.to_owned(), source: error.into() })?;
+    let [newest, _] = meta_pages(&file, &path)?;
+    Ok(newest.transaction as u64)
+}
+
 /// The two meta pages, the newer one first. Commits alternate between them.
 pub(super) fn meta_pages(file: &File, path: &Path) -> Result<[MetaPage; 2], EnvError> {
     let damaged = || EnvError::Damaged {
