@@ -1,7 +1,7 @@
 """OpenTelemetry's SDK exports the same measurements as deltas and as cumulative values. A real Prometheus reads both.
 
 Invariant: `rate`, `increase` and `histogram_quantile` of the deltas are within 10 % of their cumulative twin, and above 0 wherever
-the twin is. The quantiles of an exponential histogram are within the error that the manual states.
+the twin is. The quantiles of an exponential histogram are within the error that the manual states, also beside an explicit one.
 The SDK's clock is set by hand, so an hour of exports takes seconds, and a busy machine changes no result.
 """
 
@@ -121,6 +121,32 @@ def check_exponential(gateway: Gateway, port: int, first: int) -> None:
             assert 1 / factor < float(found) / exact < factor, (buckets, quantile, found, exact)
 
 
+def check_mixed(gateway: Gateway, port: int, first: int) -> None:
+    """One service has the SDK's default buckets, and another has exponential ones. Their values are spread evenly up to 250."""
+    clock, end = Clock(first), first + 4 * INTERVAL_S
+    for temporality in (AggregationTemporality.DELTA, AggregationTemporality.CUMULATIVE):
+        name = f"mixed_{temporality.name.lower()}"
+        for service, aggregation in (("cart", {}), ("search", {Histogram: ExponentialBucketHistogramAggregation()})):
+            clock.seconds = first - INTERVAL_S
+            url = gateway.url(f"/v1/metrics?db={gateway.database}")
+            exporter = OTLPMetricExporter(
+                url, timeout=60, preferred_temporality={Histogram: temporality}, preferred_aggregation=aggregation
+            )
+            reader = PeriodicExportingMetricReader(exporter, math.inf)
+            provider = MeterProvider([reader], Resource({"service.name": service}), shutdown_on_exit=False)
+            histogram = provider.get_meter("shop").create_histogram(name)
+            for number in range(5):
+                for value in range(1, 251):
+                    histogram.record(value)
+                clock.seconds = first + number * INTERVAL_S
+                provider.force_flush(60_000)
+
+        for quantile in (0.2, 0.5, 0.9):
+            expression = f"histogram_quantile({quantile}, sum by (le) (rate({name}_bucket[241s])))"
+            [[(_, found)]] = evaluate(port, expression, end, end).values()
+            assert 1 / 1.19 < float(found) / (250 * quantile) < 1.19, (expression, found)
+
+
 def main() -> None:
     """Compares panels over the whole time, and single evaluations as an alert makes them."""
     gateway, first = Gateway.from_env(), int(time.time()) - 2 * EXPORTS * INTERVAL_S
@@ -135,6 +161,7 @@ def main() -> None:
             assert in_panel and in_alerts, expression
             compared += in_panel + in_alerts
         check_exponential(gateway, port, first)
+        check_mixed(gateway, port, first)
     print(f"{compared} values agree with their cumulative twins")
 
 

@@ -11,7 +11,8 @@
 //! cluster, `values` turns its rows into samples, `totals` adds up its deltas, and `order` sorts
 //! its series. `samples` encodes the series as a single response, `chunks` encodes them for
 //! streaming, and `resume` streams them. `buffer` accounts for the encoded bytes. `overlaps` keeps
-//! metrics of the same name apart.
+//! metrics of the same name apart. `common_bounds` and `interpolation` let PromQL add up
+//! exponential and explicit histograms.
 
 use std::{sync::Arc, time::Duration};
 
@@ -42,7 +43,9 @@ use crate::{
 
 mod buffer;
 mod chunks;
+mod common_bounds;
 pub(crate) mod fuzzing;
+mod interpolation;
 mod labels;
 mod matcher;
 mod message;

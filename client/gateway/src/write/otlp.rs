@@ -5,10 +5,11 @@
 //! 400. A response has the encoding of its request.
 //!
 //! Reading order: `json` converts JSON into protobuf, using the tables in `schema`. `walk` finds
-//! the data points, `attributes` builds their tags, `point` and `exponential` read their values,
-//! and `number` converts those to the types of their fields. `streams` finds the streams that share
-//! a series, and `collisions` adds them up. `mapping` builds the rows, some of them with
-//! `annotations`, and finds cached series by their `identity`. `response` builds the response.
+//! the data points, `attributes` builds their tags, and `hidden` keeps those that a point hides.
+//! `point` and `exponential` read their values, and `number` converts those to the types of their
+//! fields. `streams` finds the points that share a series, and `collisions` adds them up. `mapping`
+//! builds the rows, some of them with `annotations`, and finds cached series by their `identity`.
+//! `response` builds the response.
 
 use bytes::Bytes;
 use hyper::{HeaderMap, header::CONTENT_TYPE};
@@ -30,8 +31,9 @@ use crate::{
 pub(crate) mod annotations;
 mod attributes;
 mod collisions;
-mod exponential;
+pub(crate) mod exponential;
 pub(crate) mod fuzzing;
+mod hidden;
 mod identity;
 mod json;
 mod mapping;
@@ -92,7 +94,7 @@ async fn store(
 }
 
 /// Prepares the rows of a request. Most requests are one batch in which each series occurs once.
-/// Only the others are searched for streams that share a series.
+/// Only the others are searched for points that collide.
 async fn map_rows<'a>(
     body: &'a Bytes,
     schema: Option<Schema<'a>>,

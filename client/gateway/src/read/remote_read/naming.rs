@@ -37,6 +37,9 @@ use crate::{
 
 /// The label that has the metric's name.
 pub(super) const NAME_LABEL: &str = "__name__";
+/// The label that has the bound of a bucket, and the field of the last bucket.
+pub(super) const BUCKET_LABEL: &str = "le";
+pub(super) const INFINITE_BOUND: &str = "+Inf";
 /// The label for a tag `__name__` that differs from its measurement, as after `SELECT INTO`.
 const EXPORTED_NAME: &str = "exported_name";
 /// The measurement in whose fields Telegraf can keep all metrics that it scrapes.
@@ -209,7 +212,9 @@ fn metric(
     let (name, bound_label) = match &measurement.name[..] {
         NAMELESS if is_main => (Vec::new(), None),
         _ if is_main => (base.to_vec(), None),
-        _ if is_bound && has(b"+Inf") => ([base, b"_bucket"].concat(), bound_label("le")),
+        _ if is_bound && has(INFINITE_BOUND.as_bytes()) => {
+            ([base, b"_bucket"].concat(), bound_label(BUCKET_LABEL))
+        }
         _ if is_bound && (has(b"sum") || has(b"sum_value_bits")) => {
             (base.to_vec(), bound_label("quantile"))
         }

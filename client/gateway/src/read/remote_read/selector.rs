@@ -30,10 +30,11 @@ use quorate_protocol::{
 };
 
 use super::{
+    common_bounds::CommonBounds,
     labels::SortKey,
     matcher::CompiledMatcher,
     message::{PromSample, ReadHints, ReadQuery},
-    naming::{self, FieldMetric, NAME_LABEL, ReaderGeneration, SharedLabels},
+    naming::{self, BUCKET_LABEL, FieldMetric, NAME_LABEL, ReaderGeneration, SharedLabels},
     order::{LabelOrderSorter, SeriesListing},
     overlaps::{self, STORED_AS, SameNamedSeries, TagSpellings},
     prefetch::{MeasurementRows, PrefetchedRows},
@@ -60,10 +61,10 @@ const MAX_NAMES_FOR_SKIPPING: usize = 16;
 /// The memory that a read counts for each candidate measurement. `METRIC_BYTES` is the same for
 /// each metric, without its name.
 const MEASUREMENT_BYTES: usize = 256;
-const METRIC_BYTES: usize = 2 * size_of::<FieldMetric>() + 32;
+pub(super) const METRIC_BYTES: usize = 2 * size_of::<FieldMetric>() + 32;
 
 /// The metrics with a matching name, by measurement.
-type CandidateMetrics = BTreeMap<Bytes, Vec<FieldMetric>>;
+pub(super) type CandidateMetrics = BTreeMap<Bytes, Vec<FieldMetric>>;
 
 /// The inputs from which the filter for a measurement's series is built: the indexes in
 /// `SeriesSelector::matchers` of the matchers that test tags, and the stored tag keys that those
@@ -74,6 +75,23 @@ type FilterInputs = (Vec<usize>, BTreeSet<Vec<u8>>);
 /// yet, and has the conditions that the nodes apply. The source applies the matchers that are too
 /// large to send to the nodes.
 type FilteredQuery = Arc<(Query, Arc<dyn Source>)>;
+
+/// The filtered query of each measurement. The key is `None` if all are read together.
+#[derive(Default)]
+pub(super) struct ScopeQueries(HashMap<Option<Bytes>, FilteredQuery>);
+
+impl ScopeQueries {
+    /// The query and the source for these fields of one measurement.
+    pub(super) fn of(
+        &self,
+        measurement: &Bytes,
+        fields: Vec<Bytes>,
+    ) -> Option<(Query, &dyn Source)> {
+        let measurement = Some(measurement.clone());
+        let (query, source) = &**self.0.get(&measurement).or(self.0.get(&None))?;
+        Some((Query { measurement, fields, ..query.clone() }, &**source))
+    }
+}
 
 /// One query of a remote read request: its label matchers and its time range.
 #[derive(Debug)]
@@ -126,7 +144,7 @@ impl SeriesSelector {
         let policy = source::policy(database, query.policy.as_deref())?;
         let schema = map.schema(database, policy.id);
         query.policy = Some(policy.name.clone());
-        let candidates = self.candidates(schema, &budget, &mut held).await?;
+        let mut candidates = self.candidates(schema, &budget, &mut held).await?;
 
         // A selector such as `{job="a"}` reads the database once, instead of each of its thousands
         // of measurements.
@@ -137,11 +155,28 @@ impl SeriesSelector {
         let scopes: Vec<Option<Bytes>> =
             if is_broad { vec![None] } else { candidates.keys().cloned().map(Some).collect() };
 
+        let mut queries = ScopeQueries::default();
+        let mut known = HashMap::<FilterInputs, FilteredQuery>::new();
+        for scope in &scopes {
+            let whole = Query { measurement: scope.clone(), ..query.clone() };
+            let tags = self.tags(&*source, whole, &candidates).await?;
+            if !known.contains_key(&tags) {
+                let narrowed =
+                    self.with_tag_condition(query.clone(), &tags, &source, &budget, &mut held)?;
+                known.insert(tags.clone(), narrowed);
+            }
+            queries.0.insert(scope.clone(), Arc::clone(&known[&tags]));
+        }
+
+        let common_bounds = if self.only_labels {
+            CommonBounds::default()
+        } else {
+            CommonBounds::choose(self, &queries, &mut candidates, &mut held).await?
+        };
+
         let mut listing =
             SeriesListing::new(budget.clone(), self.only_labels, self.evaluation.clone());
         let mut prefetched = PrefetchedRows::new(&budget);
-        let mut queries = HashMap::new();
-        let mut known = HashMap::<FilterInputs, FilteredQuery>::new();
         let mut same_named = SameNamedSeries::new(&budget);
         let mut to_compare = overlaps::same_named(&candidates);
 
@@ -161,19 +196,13 @@ impl SeriesSelector {
 
             let mut spellings = TagSpellings::default();
             for scope in &scopes {
-                let whole = Query { measurement: scope.clone(), ..query.clone() };
-                let tags = self.tags(&*source, whole, &candidates).await?;
-                if !known.contains_key(&tags) {
-                    let narrowed =
-                        self.with_tag_condition(query.clone(), &tags, &source, &budget, &mut held)?;
-                    known.insert(tags.clone(), narrowed);
-                }
-                let (query, source) = &*known[&tags];
+                let (query, source) = &*queries.0[scope];
                 let condition = query.condition.iter().chain(&set).cloned().reduce(Condition::and);
                 let listed = Query { measurement: scope.clone(), condition, ..query.clone() };
                 let mut found = MatchingSeriesLister {
                     selector: self,
                     candidates: &candidates,
+                    common_bounds: &common_bounds,
                     same_named: &same_named,
                     spellings: &mut spellings,
                     after: after.as_ref(),
@@ -185,7 +214,6 @@ impl SeriesSelector {
                 } else if !found.add_fetched(&**source, listed.clone(), &mut prefetched).await? {
                     found.add_indexed(&**source, listed).await?;
                 }
-                queries.insert(scope.clone(), Arc::clone(&known[&tags]));
             }
 
             if is_last_pass || spellings.mixed.is_empty() {
@@ -204,7 +232,32 @@ impl SeriesSelector {
         }
 
         let sorter = listing.finish();
-        Ok(SelectorRead { queries, sorter, prefetched, scan: None, budget, _held: held })
+        Ok(SelectorRead {
+            queries,
+            common_bounds,
+            sorter,
+            prefetched,
+            scan: None,
+            budget,
+            _held: held,
+        })
+    }
+
+    /// Whether the tags of a histogram's series match. The nodes may pass more series than that.
+    pub(super) fn accepts_histogram(&self, key: &[u8], measurement: &[u8]) -> bool {
+        let labels = SharedLabels::of(key, measurement, self.reader).values;
+        self.matchers.iter().all(|matcher| {
+            [NAME_LABEL, BUCKET_LABEL, STORED_AS].contains(&&*matcher.name)
+                || matcher.accepts_series(&labels)
+        })
+    }
+
+    /// Whether the selector picks buckets by their bound, and this one is among them.
+    pub(super) fn asks_for_bound(&self, field: &[u8]) -> bool {
+        let mut on_bound =
+            self.matchers.iter().filter(|matcher| matcher.name == BUCKET_LABEL).peekable();
+        on_bound.peek().is_some()
+            && on_bound.all(|matcher| matcher.accepts(&String::from_utf8_lossy(field)))
     }
 
     /// Finds the metrics of the policy whose names match the selector. It needs only the cluster
@@ -382,6 +435,7 @@ impl SeriesSelector {
 struct MatchingSeriesLister<'a> {
     selector: &'a SeriesSelector,
     candidates: &'a CandidateMetrics,
+    common_bounds: &'a CommonBounds,
     same_named: &'a SameNamedSeries,
     spellings: &'a mut TagSpellings,
     /// The last series that the reader already has.
@@ -405,7 +459,7 @@ impl<'a> MatchingSeriesLister<'a> {
             names.extend(metric.semantics.companions());
         }
         let fields = field_names(names.iter().collect());
-        let rows = source.rows(Query { fields, ..query });
+        let rows = self.common_bounds.rows(source, Query { fields, ..query }, self.budget);
         let Some(measurements) = prefetched.fetch(rows).await? else { return Ok(false) };
 
         for pieces in measurements {
@@ -543,9 +597,8 @@ fn field_names(fields: BTreeSet<&Bytes>) -> Vec<Bytes> {
 /// The read of one selector after its matching series have been listed. It fetches their samples,
 /// and returns the series in order.
 pub(super) struct SelectorRead {
-    /// The query and the source with which the series of each measurement were listed. The key is
-    /// `None` if all measurements were listed together.
-    queries: HashMap<Option<Bytes>, FilteredQuery>,
+    queries: ScopeQueries,
+    common_bounds: CommonBounds,
     sorter: LabelOrderSorter,
     prefetched: PrefetchedRows,
     /// The rows of the present scan, once it has begun.
@@ -600,8 +653,7 @@ impl SelectorRead {
             return Some(ScanRows::Prefetched(pieces, 0));
         }
 
-        let measurement = Some(measurement);
-        let (query, source) = &**self.queries.get(&measurement).or(self.queries.get(&None))?;
-        Some(ScanRows::Cluster(source.rows(Query { measurement, fields, ..query.clone() })))
+        let (query, source) = self.queries.of(&measurement, fields)?;
+        Some(ScanRows::Cluster(self.common_bounds.rows(source, query, &self.budget)))
     }
 }

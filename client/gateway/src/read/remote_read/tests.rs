@@ -24,6 +24,7 @@ mod annotations;
 mod decode;
 mod encoding;
 mod hints;
+mod histograms;
 mod streams;
 
 const STALE: u64 = 0x7ff0_0000_0000_0002;

@@ -126,7 +126,11 @@ impl FieldSemantics {
     }
 }
 
-fn is_annotated(column: Option<&Column>, mut rows: Range<usize>, annotation: Annotation) -> bool {
+pub(super) fn is_annotated(
+    column: Option<&Column>,
+    mut rows: Range<usize>,
+    annotation: Annotation,
+) -> bool {
     let Some(column) = column else { return false };
     rows.any(|row| matches!(column.get(row), Some(ValueRef::String(text)) if text == annotation.text.as_bytes()))
 }

@@ -10,7 +10,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_protocol::point::MAX_KEY_LEN;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::schema::BASE64_FIELD;
+use super::{hidden, schema::BASE64_FIELD};
 use crate::encoding::protobuf::{self, MalformedBody, ProtobufFields, ProtobufValue};
 
 /// More attributes could not fit into a series key, where each takes at least four bytes.
@@ -22,7 +22,7 @@ const MAX_GENERATED_BYTES: usize = 1 << 20;
 const MAX_DEPTH: usize = 32;
 
 /// A key and a value, which may be empty.
-pub(super) type AttributeTag<'a> = (&'a [u8], Cow<'a, [u8]>);
+pub(super) type AttributeTag<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
 /// Appends the attributes in the field `number` of a message to `tags`, and adds the size of the
 /// text generated for them to `generated_bytes`.
@@ -36,7 +36,7 @@ pub(super) fn read<'a>(
     while let Some(attribute) = fields.next_bytes(number)? {
         let (key, value) = protobuf::pair(attribute)?;
         if !key.is_empty() {
-            let tag = (key, AttributeValue::read(value)?.text()?);
+            let tag = (Cow::Borrowed(key), AttributeValue::read(value)?.text()?);
             *generated_bytes += own_bytes(&tag);
             if *generated_bytes > MAX_GENERATED_BYTES {
                 return Err(MalformedBody(
@@ -49,12 +49,11 @@ pub(super) fn read<'a>(
     Ok(())
 }
 
-/// The hash of a tag's key, and the hash of the whole tag, which is 0 if its value is empty.
+/// The hashes of a tag's key and of its value. That of an empty value is 0.
 pub(super) type HashedTag = (u64, u64);
 
 pub(super) fn hash_tag(key: &[u8], value: &[u8]) -> HashedTag {
-    let key_hash = xxh3_64(key);
-    (key_hash, if value.is_empty() { 0 } else { xxh3_64_with_seed(value, key_hash) })
+    (hidden::hash_key(key), if value.is_empty() { 0 } else { xxh3_64(value) })
 }
 
 /// Appends the hashes of the tags that [`read`] would find. Returns a hash of the attributes as
@@ -69,9 +68,9 @@ pub(super) fn hash(
     while let Some(attribute) = fields.next_bytes(number)? {
         let (key, any) = protobuf::pair(attribute)?;
         let value = AttributeValue::read(any)?;
-        let (key_hash, tag_hash) = hash_tag(key, &value.text()?);
+        let (key_hash, value_hash) = hash_tag(key, &value.text()?);
         if !key.is_empty() {
-            add(tags, key_hash, tag_hash)?;
+            add(tags, key_hash, value_hash)?;
         }
         identity = identity.wrapping_add(value.identity(any, key_hash, MAX_DEPTH)?);
     }
@@ -80,11 +79,12 @@ pub(super) fn hash(
 
 /// The bytes that a tag has allocated, as opposed to borrowed from the request.
 pub(super) fn own_bytes(tag: &AttributeTag<'_>) -> usize {
-    let (_, value) = tag;
-    match value {
+    let allocated = |text: &Cow<'_, [u8]>| match text {
         Cow::Owned(text) => text.len(),
         Cow::Borrowed(_) => 0,
-    }
+    };
+    let (key, value) = tag;
+    allocated(key) + allocated(value)
 }
 
 /// The memory of a list of tags, in bytes.
@@ -102,9 +102,16 @@ pub(super) fn add<K, V>(pairs: &mut Vec<(K, V)>, key: K, value: V) -> Result<(),
     Ok(())
 }
 
+/// The value of a key, among pairs that are sorted by key.
+pub(super) fn find<'p, K: Ord, V>(pairs: &'p [(K, V)], key: &K) -> Option<&'p V> {
+    let at = pairs.binary_search_by(|(other, _)| other.cmp(key)).ok()?;
+    let (_, value) = &pairs[at];
+    Some(value)
+}
+
 /// Sorts by key, and keeps the last pair of each key.
-pub(super) fn sort_and_dedup<K: Ord + Copy, V>(pairs: &mut Vec<(K, V)>) {
-    pairs.sort_by_key(|(key, _)| *key);
+pub(super) fn sort_and_dedup<K: Ord, V>(pairs: &mut Vec<(K, V)>) {
+    pairs.sort_by(|(one, _), (other, _)| one.cmp(other));
     pairs.dedup_by(|later, kept| {
         let same = later.0 == kept.0;
         if same {

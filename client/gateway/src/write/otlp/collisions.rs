@@ -1,17 +1,18 @@
-//! Decides what is stored for the streams of a request that share a series.
+//! Decides what is stored for the data points of a request that collide in a series.
 //!
 //! Sums and histograms of one unit and temporality are added up. Each time at which one of them has
 //! a point gets one row. A row of deltas has the points of that time. A cumulative row has the
-//! latest point of every stream, because resources export at different times, and alternating
-//! totals would look like resets. Other streams, such as gauges, collide only at equal times, and
-//! the one with the lowest hash is stored. That is the same stream in every request.
+//! latest points of every stream, because some SDKs read the clock for each instrument, and
+//! alternating totals would look like resets. Other streams, such as gauges, collide only at equal
+//! times, and the one with the lowest hash is stored. That is the same stream in every request.
 //!
-//! Invariants: a point that is repeated in its stream counts once, and the later copy wins. A point
-//! is refused only if a different value takes its row. Memory is reserved before it is kept.
+//! Invariants: a point that is repeated with the same times and values counts once. A point is
+//! refused only if a different value takes its row. Memory is reserved before it is kept.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use quorate_client::write::Value;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     point::DataPoint,
@@ -33,7 +34,7 @@ pub(super) struct StreamPoint<'a> {
     pub(super) message: &'a [u8],
 }
 
-/// What becomes of a data point whose series has several streams.
+/// What becomes of a data point whose series has a collision.
 #[derive(Debug)]
 pub(super) enum CollisionVerdict {
     /// The point's row has these values instead of its own.
@@ -61,7 +62,7 @@ impl CollisionVerdicts {
     }
 }
 
-/// Gives verdicts on all points of the series that have several streams.
+/// Gives verdicts on all points of the series that have collisions.
 pub(super) fn resolve(
     points: &mut [StreamPoint<'_>],
     memory_budget: &MemoryBudget,
@@ -88,6 +89,8 @@ struct Member<'a> {
     position: usize,
     metric: OtlpMetric<'a>,
     point: DataPoint,
+    /// The hash of the point's values.
+    values: u64,
 }
 
 /// Parses the points of a series, which are sorted by stream. It skips those that `mapping` leaves
@@ -99,67 +102,117 @@ fn read_members<'a>(
     share.grow(series.len() * size_of::<Member<'_>>())?;
     let mut members = Vec::with_capacity(series.len());
     let mut point = DataPoint::default();
-    let streams = || series.chunk_by(|one, next| one.stream == next.stream);
-    for (stream, points) in streams().enumerate() {
+    for (stream, points) in series.chunk_by(|one, next| one.stream == next.stream).enumerate() {
         for &StreamPoint { position, metric, message, .. } in points {
             let is_read = point.read(&metric, message).is_ok();
             let is_storable = point.empty || (point.has_value() && point.has_valid_buckets());
             if is_read && is_storable && point.time != 0 {
                 share.grow(point.memory())?;
-                members.push(Member { stream, position, metric, point: point.clone() });
+                let values = hash_values(&point);
+                members.push(Member { stream, position, metric, point: point.clone(), values });
             }
         }
     }
-
-    // The tree of sums has two nodes for each stream, none larger than the largest point. Counting
-    // every member at that size also lets the budget bound the work of adding.
-    let largest = members.iter().map(|member| member.point.memory()).max().unwrap_or(0);
-    let points = members.len() + 2 * streams().count();
-    share.set(series.len() * size_of::<Member<'_>>() + points * largest)?;
     Ok(members)
+}
+
+/// Hashes the bits of a point's values, so that NaN equals itself.
+fn hash_values(point: &DataPoint) -> u64 {
+    // An integer equals the float of the same value, and only a large one differs from its float.
+    let float = point.number.as_ref().and_then(Value::as_f64);
+    let rounding = match point.number {
+        Some(Value::Integer(integer)) => integer - integer as f64 as i64,
+        _ => 0,
+    };
+
+    let scalars = point.totals.into_iter().chain([float]);
+    let scalars = scalars.flat_map(|value| [value.is_some().into(), value.map_or(0, f64::to_bits)]);
+    let counts = point.values.iter().map(|value| value.to_bits());
+    let words = scalars.chain(counts).chain(point.bounds.iter().copied());
+    let words = words.chain([rounding.cast_unsigned(), point.empty.into()]);
+    words.fold(0, |hash, word| xxh3_64_with_seed(&word.to_le_bytes(), hash))
+}
+
+/// Sorts the members by time, stream and start, and removes those that a later copy replaces.
+///
+/// Deltas with other values come from replicas, and so do totals with another start. A total with
+/// the same start may be one program's, exported twice within a tick of its clock, so adding it
+/// could count everything twice.
+fn remove_replaced(members: &mut Vec<Member<'_>>, verdicts: &mut CollisionVerdicts) {
+    let writer = |member: &Member<'_>| {
+        let delta = member.metric.is_delta.then_some(member.values);
+        (member.point.time, member.stream, member.point.start, delta)
+    };
+    members.sort_unstable_by_key(|member| {
+        (writer(member), member.point.empty, Reverse(member.position))
+    });
+
+    members.dedup_by(|earlier, later| {
+        let is_replaced = writer(earlier) == writer(later);
+        if is_replaced {
+            verdicts.pending.push((earlier.position, verdict_beside(earlier, later)));
+        }
+        is_replaced
+    });
+}
+
+/// The verdict on a point whose row has the values of `stored`.
+fn verdict_beside(other: &Member<'_>, stored: &Member<'_>) -> CollisionVerdict {
+    let is_equal = other.metric == stored.metric && other.values == stored.values;
+    if is_equal || other.point.empty {
+        CollisionVerdict::Included
+    } else {
+        CollisionVerdict::Refused
+    }
 }
 
 fn resolve_series(
     mut members: Vec<Member<'_>>,
     verdicts: &mut CollisionVerdicts,
 ) -> Result<(), HttpRefusal> {
-    members.sort_unstable_by_key(|member| {
-        (member.point.time, member.stream, Reverse(member.position))
-    });
-    members.dedup_by(|earlier, later| {
-        let is_repeated = earlier.point.time == later.point.time && earlier.stream == later.stream;
-        if is_repeated {
-            verdicts.pending.push((earlier.position, CollisionVerdict::Included));
-        }
-        is_repeated
-    });
+    remove_replaced(&mut members, verdicts);
 
     // If the streams differ in their unit or kind, those of one sort are added up.
     let summable = members.iter().filter(|member| is_summable(&member.metric));
     let leader = summable.min_by_key(|member| member.stream).map(|member| member.metric);
-    let is_term = |member: &&Member<'_>| leader == Some(member.metric);
+    let is_term = |member: &Member<'_>| leader == Some(member.metric);
     let is_delta = leader.is_some_and(|metric| metric.is_delta);
+    let is_same_export = |one: &Member<'_>, next: &Member<'_>| {
+        one.point.time == next.point.time && one.stream == next.stream
+    };
 
-    // A stream that has begun counts with its first point also in the rows before that point.
-    let mut sums = SumTree::new(members.iter().filter(is_term).map(|member| member.stream));
+    // A stream that has begun counts with its first points also in the rows before them.
+    let mut latest = BTreeMap::new();
     if !is_delta {
         let first_time = members.first().map_or(0, |member| member.point.time);
-        for member in members.iter().rev().filter(is_term) {
-            let has_begun = member.point.start <= first_time;
-            sums.set(member.stream, has_begun.then_some(&member.point));
+        for export in members.chunk_by(is_same_export).rev().filter(|export| is_term(&export[0])) {
+            match export.partition_point(|member| member.point.start <= first_time) {
+                0 => latest.remove(&export[0].stream),
+                begun => latest.insert(export[0].stream, &export[..begun]),
+            };
         }
     }
 
     for row in members.chunk_by(|one, next| one.point.time == next.point.time) {
-        let terms = row.iter().filter(is_term);
-        for term in terms.clone() {
-            sums.set(term.stream, Some(&term.point));
+        if is_delta {
+            latest.clear();
+        }
+        for export in row.chunk_by(is_same_export).filter(|export| is_term(&export[0])) {
+            latest.insert(export[0].stream, export);
         }
 
-        let total = terms.clone().next().zip(sums.total());
-        let stored = if let Some((carrier, total)) = total {
-            verdicts.share.grow(total.memory())?;
-            let total = DataPoint { time: carrier.point.time, ..total.clone() };
+        let carrier = row.iter().find(|member| is_term(member));
+        let mut total = None;
+        if carrier.is_some() {
+            // A total is no larger than its terms, whose size also lets the budget bound the work.
+            let terms = latest.values().copied().flatten().map(|member| &member.point);
+            verdicts.share.grow(terms.clone().map(DataPoint::memory).sum())?;
+            total = terms.filter(|term| !term.empty).cloned().reduce(|sum, term| add(&sum, &term));
+        }
+
+        let has_total = total.is_some();
+        let stored = if let Some((carrier, total)) = carrier.zip(total) {
+            let total = DataPoint { time: carrier.point.time, ..total };
             verdicts.pending.push((carrier.position, CollisionVerdict::Total(Box::new(total))));
             carrier
         } else {
@@ -167,17 +220,10 @@ fn resolve_series(
         };
 
         for other in row.iter().filter(|other| other.position != stored.position) {
-            let is_equal = total.is_none() && has_same_values(other, stored);
-            let verdict = if is_term(&other) || other.point.empty || is_equal {
-                CollisionVerdict::Included
-            } else {
-                CollisionVerdict::Refused
-            };
+            let is_added = has_total && is_term(other);
+            let verdict =
+                if is_added { CollisionVerdict::Included } else { verdict_beside(other, stored) };
             verdicts.pending.push((other.position, verdict));
-        }
-
-        for term in terms.filter(|_| is_delta) {
-            sums.set(term.stream, None);
         }
     }
     Ok(())
@@ -185,49 +231,6 @@ fn resolve_series(
 
 const fn is_summable(metric: &OtlpMetric<'_>) -> bool {
     !matches!(metric.kind, OtlpMetricKind::Gauge | OtlpMetricKind::Summary)
-}
-
-fn has_same_values(one: &Member<'_>, other: &Member<'_>) -> bool {
-    one.metric == other.metric
-        && one.point.number == other.point.number
-        && one.point.totals == other.point.totals
-        && one.point.bounds == other.point.bounds
-        && one.point.values == other.point.values
-}
-
-/// The sum of one point of each stream, as a segment tree. Replacing a point costs a logarithm of
-/// the number of streams, and leaves no rounding error behind, as a subtraction would.
-struct SumTree {
-    /// The streams in ascending order. Their points are the second half of `nodes`.
-    streams: Vec<usize>,
-    /// Node `n` is the sum of the nodes `2n` and `2n + 1`.
-    nodes: Vec<Option<DataPoint>>,
-}
-
-impl SumTree {
-    fn new(streams: impl Iterator<Item = usize>) -> Self {
-        let mut streams: Vec<_> = streams.collect();
-        streams.sort_unstable();
-        streams.dedup();
-        Self { nodes: vec![None; 2 * streams.len()], streams }
-    }
-
-    /// Replaces the point of a stream. A point that ends its stream counts as none.
-    fn set(&mut self, stream: usize, point: Option<&DataPoint>) {
-        let mut at = self.streams.len() + self.streams.partition_point(|other| *other < stream);
-        self.nodes[at] = point.filter(|point| !point.empty).cloned();
-        while at > 1 {
-            at /= 2;
-            self.nodes[at] = match (&self.nodes[2 * at], &self.nodes[2 * at + 1]) {
-                (Some(left), Some(right)) => Some(add(left, right)),
-                (left, right) => left.as_ref().or(right.as_ref()).cloned(),
-            };
-        }
-    }
-
-    fn total(&self) -> Option<&DataPoint> {
-        self.nodes.get(1)?.as_ref()
-    }
 }
 
 /// Adds two points of sums, or of histograms. The result has no time.

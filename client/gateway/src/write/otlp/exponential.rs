@@ -6,9 +6,10 @@
 //! histogram that has negative values also gets the negatives of those powers.
 //!
 //! Invariant: a stored cumulative count never falls because its sender has lowered its scale.
-//! Below scale 2, some bounds lie inside a bucket of the sender, and their counts are unknown. A
-//! cumulative point has no value for them, because any guess could look like the reset of a
-//! counter. A delta has no history, and counts such a bucket at its upper bound.
+//! Some bounds lie inside a bucket of the sender, so their counts are unknown: below scale 2, and
+//! within the threshold of the zero bucket. A cumulative point has no value for them, because any
+//! guess could look like the reset of a counter. A delta has no history, and counts such a bucket
+//! at its upper bound.
 
 use std::f64::consts::SQRT_2;
 
@@ -23,15 +24,23 @@ const STEPS: [f64; 4] = [1.0, 1.189_207_115_002_721, SQRT_2, 1.681_792_830_507_4
 const MIN_INDEX: i64 = -20 << SCALE;
 const MAX_INDEX: i64 = 40 << SCALE;
 
+/// The fields of the highest and the lowest bound that is no round number. No explicit sender
+/// chooses them, and a stored point has at least one unless its buckets hide both ends of the
+/// range, so they tell the two kinds apart.
+pub(crate) const MARKER_FIELDS: [&str; 2] = ["924575386326.6149", "0.0000011341162824656687"];
+/// A zero threshold up to this, such as Prometheus's default of 2^-128, stands for exactly zero.
+const NEGLIGIBLE_THRESHOLD: f64 = 1e-30;
+
 /// All bounds in ascending order are the *slots*: the negative ones, zero, the positive ones, and
 /// infinity.
 const ZERO_SLOT: usize = (MAX_INDEX - MIN_INDEX + 1) as usize;
 const INFINITY_SLOT: usize = 2 * ZERO_SLOT + 1;
 const SLOTS: usize = INFINITY_SLOT + 1;
 
-/// The field numbers of the two ranges of buckets.
+/// The field numbers of the two ranges of buckets, and of the magnitude at which they begin.
 const POSITIVE_FIELD: u32 = 8;
 const NEGATIVE_FIELD: u32 = 9;
+const ZERO_THRESHOLD_FIELD: u32 = 14;
 
 /// Sets the bounds and cumulative counts of a point whose other fields have been read.
 pub(super) fn read_buckets(
@@ -42,15 +51,19 @@ pub(super) fn read_buckets(
     let mut slots = Slots { scale: 0, counts: [0.0; SLOTS], is_unknown: [false; SLOTS] };
     let mut positive: &[u8] = &[];
     let mut negative: &[u8] = &[];
+    let mut zero_count = 0;
+    let mut zero_threshold = 0.0;
     for field in ProtobufFields::of(message) {
         match field? {
             (6, Wire::Varint(scale)) => slots.scale = decode_signed(scale),
-            (7, Wire::Fixed64(count)) => slots.counts[ZERO_SLOT] = count as f64,
+            (7, Wire::Fixed64(count)) => zero_count = count,
+            (ZERO_THRESHOLD_FIELD, Wire::Fixed64(bits)) => zero_threshold = f64::from_bits(bits),
             (POSITIVE_FIELD, Wire::Bytes(buckets)) => positive = buckets,
             (NEGATIVE_FIELD, Wire::Bytes(buckets)) => negative = buckets,
             _ => {}
         }
     }
+    slots.add_zero_bucket(zero_count, zero_threshold);
     slots.add_range(positive, false)?;
     slots.add_range(negative, true)?;
 
@@ -82,6 +95,18 @@ struct Slots {
 }
 
 impl Slots {
+    /// Adds the values whose magnitude is at most `threshold`.
+    fn add_zero_bucket(&mut self, count: u64, threshold: f64) {
+        let mut last = ZERO_SLOT;
+        if count > 0 && threshold > NEGLIGIBLE_THRESHOLD {
+            let reaching = |value| (0..INFINITY_SLOT).find(|slot| bound(*slot) >= value);
+            let first = reaching(-threshold).unwrap_or(ZERO_SLOT);
+            last = reaching(threshold).unwrap_or(INFINITY_SLOT);
+            self.is_unknown[first..last].fill(true);
+        }
+        self.counts[last] += count as f64;
+    }
+
     /// Adds the buckets of one sign.
     fn add_range(&mut self, buckets: &[u8], is_negative: bool) -> Result<(), MalformedBody> {
         // In JSON, the offset may follow the counts.

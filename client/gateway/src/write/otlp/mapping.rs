@@ -19,6 +19,7 @@ use super::{
     annotations::{Annotation, BITS_SUFFIX, DELTA, SAMPLE_BITS, STALE, START},
     attributes::{self, AttributeTag},
     collisions::{CollisionVerdict, CollisionVerdicts},
+    hidden,
     identity::SeriesIdentity,
     number::{InexactNumber, fit},
     point::{DataPoint, MAX_BUCKETS},
@@ -45,9 +46,9 @@ const VALUE_COST: usize = 16;
 #[derive(Debug, thiserror::Error)]
 enum DataPointFault {
     #[error(
-        "streams whose values cannot be added up have the same tags and time, so only one is \
-         stored; they may differ in an empty attribute, the type of an attribute, an attribute \
-         that another one hides, or their unit or kind"
+        "data points whose values cannot be added up have the same tags and time, so only one is \
+         stored; they may differ in an empty attribute, the type of an attribute, or their unit or \
+         kind, or come from replicas that need an attribute such as service.instance.id"
     )]
     Collision,
     #[error("a data point has no time")]
@@ -184,6 +185,7 @@ impl<'a> OtlpRowMapping<'a> {
             self.point_tags.clear();
             attributes::read(&mut self.point_tags, &mut 0, message, number)?;
             attributes::sort_and_dedup(&mut self.point_tags);
+            self.intake.spend(hidden::keep(&self.walk.tags, &mut self.point_tags)?);
         }
         Ok(())
     }
@@ -331,10 +333,9 @@ fn tags<'t>(
     point_tags: &'t [AttributeTag<'t>],
     intake: &mut BatchIntake,
 ) -> Result<RowTagPairs<'t>, DataPointFault> {
-    let missing =
-        |tag: &&AttributeTag<'_>| point_tags.binary_search_by(|other| other.0.cmp(tag.0)).is_err();
+    let missing = |(key, _): &&AttributeTag<'t>| attributes::find(point_tags, key).is_none();
     let all = above.iter().filter(missing).chain(point_tags);
-    let all = all.map(|(key, value)| (*key, &value[..])).filter(|(_, value)| !value.is_empty());
+    let all = all.map(|(key, value)| (&key[..], &value[..])).filter(|(_, value)| !value.is_empty());
     let mut tags = Vec::with_capacity(above.len() + point_tags.len());
     tags.extend(all);
 

@@ -113,7 +113,7 @@ static HISTOGRAM_POINT: [OtlpField; 10] = [
     field("max", 12, OtlpFieldType::Double),
 ];
 
-static EXPONENTIAL_POINT: [OtlpField; 12] = [
+static EXPONENTIAL_POINT: [OtlpField; 13] = [
     field("attributes", 1, OtlpFieldType::Message(&KEY_VALUE)),
     field("startTimeUnixNano", 2, OtlpFieldType::Fixed),
     field("timeUnixNano", 3, OtlpFieldType::Fixed),
@@ -126,6 +126,7 @@ static EXPONENTIAL_POINT: [OtlpField; 12] = [
     field("flags", 10, OtlpFieldType::Varint),
     field("min", 12, OtlpFieldType::Double),
     field("max", 13, OtlpFieldType::Double),
+    field("zeroThreshold", 14, OtlpFieldType::Double),
 ];
 
 static BUCKETS: [OtlpField; 2] =

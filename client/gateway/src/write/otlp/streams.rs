@@ -1,10 +1,11 @@
-//! Finds the streams of a request that share a series.
+//! Finds the series of a request in which data points collide.
 //!
 //! OpenTelemetry identifies a *stream* by its resource, scope, metric and typed attributes. Tags
-//! have no types, no empty values and no levels, so different streams can get the same tags. Their
-//! points may lie in different batches, so the search runs before the first batch is sent.
+//! have no types, no empty values and no levels, so different streams can get the same tags. And
+//! replicas with equal resources give one stream several points at one time. Such points may lie in
+//! different batches, so the search runs before the first batch is sent.
 //!
-//! Invariants: a request without such streams is traversed once, and only hashed. The work is about
+//! Invariants: a request without such points is traversed once, and only hashed. The work is about
 //! linear in the size of the request, and everything that is kept for a data point is reserved in
 //! the memory budget first. Data points are numbered in the order of `walk`.
 
@@ -13,10 +14,11 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::{
     attributes::{self, HashedTag},
     collisions::{self, CollisionVerdicts, StreamPoint},
+    hidden,
     walk::{DATA_POINTS, METRICS_FIELD, OtlpMetric, RESOURCES_FIELD, SCOPE_TAGS, SCOPES_FIELD},
 };
 use crate::{
-    encoding::protobuf::{self, MalformedBody, ProtobufFields},
+    encoding::protobuf::{self, MalformedBody, ProtobufFields, ProtobufValue},
     http::{
         memory_budget::{MemoryBudget, MemoryBudgetShare},
         refusal::HttpRefusal,
@@ -26,28 +28,36 @@ use crate::{
 /// The numbers of two fields that are not stored: one of a scope, and one of a metric.
 const SCHEMA_URL_FIELD: u32 = 3;
 const DESCRIPTION_FIELD: u32 = 2;
+/// The number of the field with the time of a data point.
+const TIME_FIELD: u32 = 3;
 /// The first capacity of a list with an entry for each data point.
 const MIN_CAPACITY: usize = 64;
 
-/// Decides what becomes of the data points of streams that share a series. Returns `None` if
-/// there are no such streams.
+/// Where a data point goes, and which stream it comes from.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PointPlace {
+    series: u64,
+    stream: u64,
+    time: u64,
+}
+
+/// Decides what becomes of the data points that collide. Returns `None` if there are none.
 pub(super) fn search(
     request: &[u8],
     memory_budget: &MemoryBudget,
 ) -> Result<Option<CollisionVerdicts>, HttpRefusal> {
     let mut share = memory_budget.share();
-    let mut pairs = Vec::new();
-    for_each_point(request, &mut |point| {
-        let pair = (point.series, point.stream);
-        if pairs.last() == Some(&pair) { Ok(()) } else { push(&mut pairs, pair, &mut share) }
+    let mut places = Vec::new();
+    for_each_point(request, &mut |StreamPoint { series, stream, message, .. }| {
+        push(&mut places, PointPlace { series, stream, time: time_of(message) }, &mut share)
     })?;
 
-    pairs.sort_unstable();
-    pairs.dedup();
+    places.sort_unstable();
+    let collide = |pair: &[PointPlace]| pair[0].stream != pair[1].stream || pair[0] == pair[1];
     let mut shared_series = Vec::new();
-    for streams in pairs.chunk_by(|(one, _), (next, _)| one == next) {
-        if let [(series, _), _, ..] = streams {
-            push(&mut shared_series, *series, &mut share)?;
+    for series in places.chunk_by(|one, next| one.series == next.series) {
+        if series.windows(2).any(collide) {
+            push(&mut shared_series, series[0].series, &mut share)?;
         }
     }
 
@@ -61,6 +71,15 @@ pub(super) fn search(
         Err(_) => Ok(()),
     })?;
     collisions::resolve(&mut points, memory_budget).map(Some)
+}
+
+/// The time of a data point, or 0. It is among the first fields, so the others are not parsed.
+fn time_of(message: &[u8]) -> u64 {
+    let time = ProtobufFields::of(message).map_while(Result::ok).find_map(|field| match field {
+        (TIME_FIELD, ProtobufValue::Fixed64(time)) => Some(time),
+        _ => None,
+    });
+    time.unwrap_or(0)
 }
 
 /// Appends to a list, and reserves memory before the list grows.
@@ -99,7 +118,7 @@ fn for_each_point<'a>(request: &'a [u8], each: PointVisitor<'_, 'a>) -> Result<(
 /// The hashes of a resource, a scope or a data point.
 #[derive(Default)]
 struct LevelHashes {
-    /// The level's own tags, sorted by the hashes of their keys.
+    /// The level's own tags and those that it hides, sorted by the hashes of their keys.
     tags: Vec<HashedTag>,
     /// The sum of the hashes of all tags that apply at this level.
     series: u64,
@@ -110,23 +129,31 @@ struct LevelHashes {
 impl LevelHashes {
     /// Computes the hashes, once `tags` is filled. `identity` is the hash of the level's own
     /// attributes, and `above` has the nearest level first.
-    fn complete(&mut self, identity: u64, above: &[&Self]) {
+    fn complete(&mut self, identity: u64, above: &[&Self]) -> Result<(), MalformedBody> {
         let (series, stream) = above.first().map_or((0, 0), |level| (level.series, level.stream));
         self.series = series;
         self.stream = xxh3_64_with_seed(&identity.to_le_bytes(), stream);
 
         attributes::sort_and_dedup(&mut self.tags);
-        for &(key, tag) in &self.tags {
-            let hidden = above.iter().find_map(|level| level.tag(key)).unwrap_or(0);
-            self.series = self.series.wrapping_add(tag).wrapping_sub(hidden);
+        let inherited =
+            |key: &u64| above.iter().find_map(|level| attributes::find(&level.tags, key));
+        let kept = hidden::renamed(&self.tags, inherited)?;
+        if !kept.is_empty() {
+            self.tags.extend(kept.into_iter().map(|(key, value)| (key, *value)));
+            self.tags.sort_unstable();
         }
-    }
 
-    fn tag(&self, key: u64) -> Option<u64> {
-        let at = self.tags.binary_search_by_key(&key, |(key, _)| *key).ok()?;
-        let (_, tag) = self.tags[at];
-        Some(tag)
+        for &(key, value) in &self.tags {
+            let replaced = inherited(&key).map_or(0, |value| combine(key, *value));
+            self.series = self.series.wrapping_add(combine(key, value)).wrapping_sub(replaced);
+        }
+        Ok(())
     }
+}
+
+/// The hash of a whole tag. An empty value gives no tag, so its hash is 0.
+fn combine(key: u64, value: u64) -> u64 {
+    if value == 0 { 0 } else { xxh3_64_with_seed(&value.to_le_bytes(), key) }
 }
 
 #[derive(Default)]
@@ -167,8 +194,7 @@ impl StreamTraversal {
         while let Some(resource) = about.next_bytes(1)? {
             identity = identity.wrapping_add(attributes::hash(tags, resource, 1)?);
         }
-        self.resource.complete(identity, &[]);
-        Ok(())
+        self.resource.complete(identity, &[])
     }
 
     fn enter_scope(&mut self, message: &[u8]) -> Result<(), MalformedBody> {
@@ -181,15 +207,14 @@ impl StreamTraversal {
             let (name, version) = protobuf::pair(scope)?;
             for (key, value) in SCOPE_TAGS.into_iter().zip([name, version]) {
                 if !value.is_empty() {
-                    let (key, tag) = attributes::hash_tag(key, value);
-                    attributes::add(tags, key, tag)?;
-                    identity = identity.wrapping_add(tag);
+                    let (key_hash, value_hash) = attributes::hash_tag(key, value);
+                    attributes::add(tags, key_hash, value_hash)?;
+                    identity = identity.wrapping_add(xxh3_64_with_seed(value, key_hash));
                 }
             }
             identity = identity.wrapping_add(attributes::hash(tags, scope, 3)?);
         }
-        self.scope.complete(identity, &[&self.resource]);
-        Ok(())
+        self.scope.complete(identity, &[&self.resource])
     }
 
     fn visit_metric<'a>(
@@ -210,7 +235,7 @@ impl StreamTraversal {
             self.point.tags.clear();
             let number = metric.kind.attributes_field();
             let identity = attributes::hash(&mut self.point.tags, message, number)?;
-            self.point.complete(identity, &[&self.scope, &self.resource]);
+            self.point.complete(identity, &[&self.scope, &self.resource])?;
 
             let point = StreamPoint {
                 series: self.point.series.wrapping_add(field),

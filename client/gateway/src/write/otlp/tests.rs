@@ -15,6 +15,7 @@ mod cached_series;
 mod colliding_streams;
 mod encodings;
 mod exponential_histograms;
+mod hidden_attributes;
 mod messages;
 
 use messages::*;
@@ -183,8 +184,8 @@ fn attributes_become_tags_and_the_nearest_counts() {
     let outcome = map_request(&request(&resource, scope, metrics));
 
     let expected = [
-        r#"a,also=scope,b=true,d=0.5,from=point,host=a,i=200,l=["a\"\u003c"\,-1\,null],m={"b":["a\"\u003c"\,-1\,null]\,"z":false},otel.library.name=lib,otel.library.version=1.2,y=AQI\= gauge=1 5"#,
-        "b,also=scope,from=scope,gone=x,host=a,otel.library.name=lib,otel.library.version=1.2 gauge=1 5",
+        r#"a,also=scope,b=true,d=0.5,exported_exported_from=scope,exported_from=resource,exported_gone=x,exported_otel.library.name=resource,from=point,host=a,i=200,l=["a\"\u003c"\,-1\,null],m={"b":["a\"\u003c"\,-1\,null]\,"z":false},otel.library.name=lib,otel.library.version=1.2,y=AQI\= gauge=1 5"#,
+        "b,also=scope,exported_from=resource,exported_otel.library.name=resource,from=scope,gone=x,host=a,otel.library.name=lib,otel.library.version=1.2 gauge=1 5",
     ];
     assert_eq!(outcome.lines, expected);
 }
@@ -359,7 +360,7 @@ fn batches_are_cut_by_memory_too() {
     assert!(outcome.batches.iter().all(|rows| *rows < 150), "{:?}", outcome.batches);
 
     let other_bounds = |at: u32| HistogramPoint {
-        time: 5,
+        time: 1 + u64::from(at),
         bucket_counts: vec![1; 900],
         explicit_bounds: (0..900).map(|bound| f64::from(at * 900 + bound)).collect(),
         ..Default::default()

@@ -1,11 +1,14 @@
 //! Traverses an OTLP request, from resource to scope to metric to data point.
 //!
 //! Invariants: decoding is lazy, and only the tags that the next data point inherits are kept. A
-//! tag of a scope overrides the same tag of its resource.
+//! tag of a scope overrides the same tag of its resource, which `hidden` keeps under another key.
 
 use std::borrow::Cow;
 
-use super::attributes::{self, AttributeTag};
+use super::{
+    attributes::{self, AttributeTag},
+    hidden,
+};
 use crate::encoding::protobuf::{self, MalformedBody, ProtobufFields, ProtobufValue};
 
 /// The number of the field that holds the next lower level, in a request and in each kind of
@@ -191,7 +194,7 @@ impl<'a> OtlpWalk<'a> {
 
     fn enter_scope(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
         self.scope_number += 1;
-        self.tags.clone_from(&self.resource);
+        self.tags.clear();
         let mut about = ProtobufFields::of(message);
         let mut generated_bytes = 0;
         while let Some(scope) = about.next_bytes(1)? {
@@ -199,11 +202,15 @@ impl<'a> OtlpWalk<'a> {
             let (name, version) = protobuf::pair(scope)?;
             for (key, value) in SCOPE_TAGS.into_iter().zip([name, version]) {
                 if !value.is_empty() {
-                    self.tags.push((key, Cow::Borrowed(value)));
+                    self.tags.push((Cow::Borrowed(key), Cow::Borrowed(value)));
                 }
             }
             attributes::read(&mut self.tags, &mut generated_bytes, scope, 3)?;
         }
+        attributes::sort_and_dedup(&mut self.tags);
+        hidden::keep(&self.resource, &mut self.tags)?;
+
+        self.tags.splice(..0, self.resource.iter().cloned());
         attributes::sort_and_dedup(&mut self.tags);
         self.metrics = ProtobufFields::of(message);
         Ok(())

@@ -1,4 +1,4 @@
-//! Different streams that get the same tags.
+//! Different streams that get the same tags, and replicas that send the same stream.
 
 use serde_json::json;
 
@@ -62,14 +62,13 @@ fn json_keeps_bytes_descriptions_and_schemas_apart() {
     assert_eq!(map(&body.bytes).unwrap().lines, [r"m,a=AQI\= gauge=4 5"]);
 }
 
-/// A request in which the point's attribute `host` hides that of each resource.
-fn of_resources(temporality: i32, resources: &[&[(u64, i64)]]) -> Outcome {
+/// A request with a stream for each list of times and values. They differ in an empty attribute.
+fn of_streams(temporality: i32, streams: &[&[(u64, i64)]]) -> Outcome {
     let mut all = Request::default();
-    for (host, points) in (0..).zip(resources) {
-        let own = [attribute("host", "db")];
+    for (number, points) in streams.iter().enumerate() {
+        let own = [attribute("host", "db"), attribute(&number.to_string(), "")];
         let points = points.iter().map(|(time, value)| at(*time, *value, &own)).collect();
-        let resource = [attribute("host", Any::Integer(host))];
-        let one = request(&resource, Scope::default(), vec![sum(temporality, points)]);
+        let one = request(&[], Scope::default(), vec![sum(temporality, points)]);
         all.resource_metrics.extend(one.resource_metrics);
     }
     map_request(&all)
@@ -77,29 +76,75 @@ fn of_resources(temporality: i32, resources: &[&[(u64, i64)]]) -> Outcome {
 
 #[test]
 fn successive_points_stay_apart_and_a_repeated_point_counts_once() {
-    let outcome = of_resources(CUMULATIVE, &[&[(5, 99), (6, 110), (5, 100)], &[(5, 7), (6, 8)]]);
+    let outcome = of_streams(CUMULATIVE, &[&[(5, 100), (6, 110), (5, 100)], &[(5, 7), (6, 8)]]);
     assert_eq!(outcome.lines, ["m,host=db counter=107 5", "m,host=db counter=118 6"]);
 
     // The order of its attributes does not make another stream.
     let a = attribute("a", "1");
     let b = attribute("b", "2");
     let points = vec![at(5, 7, &[a.clone(), b.clone()]), at(5, 7, &[b, a])];
-    let mut lines = self::outcome(vec![sum(CUMULATIVE, points)]).lines;
-    lines.dedup();
+    let lines = self::outcome(vec![sum(CUMULATIVE, points)]).lines;
     assert_eq!(lines, ["m,a=1,b=2 counter=7 5"]);
+}
+
+/// The row and the number of refused points for replicas that send these starts and values.
+fn of_replicas(temporality: i32, points: &[(u64, i64)]) -> (String, usize) {
+    let replica = |&(start, value): &(u64, i64)| {
+        let metric = sum(temporality, vec![NumberPoint { start, ..at(5, value, &[]) }]);
+        request(&[attribute("service", "shop")], Scope::default(), vec![metric]).encode_to_vec()
+    };
+    let outcome = map(&points.iter().flat_map(replica).collect::<Vec<_>>()).unwrap();
+    let [line] = outcome.lines.try_into().unwrap();
+    (line.split([' ', ',']).nth(2).unwrap().to_owned(), outcome.refused)
+}
+
+#[test]
+fn a_point_with_another_value_or_start_is_no_repetition() {
+    for (temporality, points, field, refused) in [
+        (DELTA, &[(1, 3), (1, 5)][..], "gauge=8", 0),
+        (DELTA, &[(1, 3), (1, 5), (1, 3), (1, 5)], "gauge=8", 0),
+        (DELTA, &[(1, 3), (1, 3)], "gauge=3", 0),
+        (DELTA, &[(1, 3), (2, 3)], "gauge=6", 0),
+        (CUMULATIVE, &[(1, 100), (2, 7), (1, 100)], "counter=107", 0),
+        (CUMULATIVE, &[(1, 99), (1, 100)], "counter=100", 1),
+    ] {
+        assert_eq!(of_replicas(temporality, points), (field.to_owned(), refused), "{points:?}");
+    }
+}
+
+#[test]
+fn delta_histograms_of_replicas_are_added_up() {
+    let replica = |bucket_counts| {
+        let explicit_bounds = vec![1.0];
+        HistogramPoint { time: 5, count: 3, bucket_counts, explicit_bounds, ..Default::default() }
+    };
+    let data_points = vec![replica(vec![1, 2]), replica(vec![3, 0]), replica(vec![1, 2])];
+    let histogram = Some(Histogram { data_points, aggregation_temporality: DELTA });
+    let outcome = outcome(vec![Metric { name: "m".to_owned(), histogram, ..Default::default() }]);
+    assert_eq!(outcome.lines, [r#"m +Inf=6,1=4,count=6,otel_temporality="delta" 5"#]);
+}
+
+#[test]
+fn a_gauge_that_a_later_value_replaces_is_named() {
+    let stored = |values: [f64; 2]| {
+        let outcome = outcome(values.map(|value| gauge("m", number(value))).into());
+        (outcome.lines, outcome.refused)
+    };
+    assert_eq!(stored([5.0, 3.0]), (vec!["m gauge=3 5".to_owned()], 1));
+    assert_eq!(stored([f64::NAN; 2]), (vec!["m value_bits=9221120237041090560i 5".to_owned()], 0));
 }
 
 #[test]
 fn totals_of_different_times_never_fall_and_deltas_count_once() {
-    let resources: [&[(u64, i64)]; 3] = [&[(1, 100), (4, 110)], &[(2, 7), (5, 8)], &[(4, 1_000)]];
+    let streams: [&[(u64, i64)]; 3] = [&[(1, 100), (4, 110)], &[(2, 7), (5, 8)], &[(4, 1_000)]];
     let totals = [(1107, 1), (1107, 2), (1117, 4), (1118, 5)];
     let expected = totals.map(|(total, time)| format!("m,host=db counter={total} {time}"));
-    assert_eq!(of_resources(CUMULATIVE, &resources).lines, expected);
+    assert_eq!(of_streams(CUMULATIVE, &streams).lines, expected);
 
     let deltas = [(100, 1), (1110, 4), (7, 2), (8, 5)];
     let expected = deltas
         .map(|(delta, time)| format!(r#"m,host=db gauge={delta},otel_temporality="delta" {time}"#));
-    assert_eq!(of_resources(DELTA, &resources).lines, expected);
+    assert_eq!(of_streams(DELTA, &streams).lines, expected);
 }
 
 #[test]
@@ -164,7 +209,7 @@ fn of_colliding_gauges_the_same_one_is_stored_in_any_order_and_the_other_is_name
     assert_eq!(outcome(metrics), forward);
 
     assert_eq!((forward.lines.len(), forward.refused), (3, 1), "{forward:?}");
-    assert!(forward.reasons.starts_with("metric m: streams whose"), "{}", forward.reasons);
+    assert!(forward.reasons.starts_with("metric m: data points whose"), "{}", forward.reasons);
     for line in ["equal gauge=1 5", "m gauge=8 6"] {
         assert!(forward.lines.iter().any(|stored| stored == line), "{forward:?}");
     }

@@ -100,12 +100,47 @@ proptest! {
 }
 
 #[test]
+fn the_zero_bucket_counts_at_the_first_bound_that_reaches_its_threshold() {
+    let first = |temporality, zero_threshold, values: &[f64]| {
+        let point = ExponentialPoint { zero_threshold, ..recorded(2, values) };
+        let buckets = stored(temporality, vec![point]);
+        let filled = buckets.iter().find(|(_, count)| *count > 0).unwrap();
+        (buckets[0].0, filled.0)
+    };
+    for (threshold, bound) in
+        [(1.0, 1.0), (0.9, 1.0), (1e-9, 0.5_f64.powi(20)), (1e20, f64::INFINITY)]
+    {
+        assert_eq!(first(CUMULATIVE, threshold, &[0.0]), (bound, bound));
+        assert_eq!(first(DELTA, threshold, &[0.0]), (0.0, bound));
+    }
+    for threshold in [0.0, -1.0, f64::NAN, 0.5_f64.powi(128)] {
+        assert_eq!(first(CUMULATIVE, threshold, &[0.0]), (0.0, 0.0));
+    }
+    // An empty zero bucket hides no bound.
+    assert_eq!(first(CUMULATIVE, 1.0, &[4.0]), (0.0, 4.0));
+
+    // The bucket reaches as far below zero as above it.
+    let point = ExponentialPoint { zero_threshold: 0.9, ..recorded(2, &[-4.0, 0.0]) };
+    let buckets = stored(CUMULATIVE, vec![point]);
+    assert!(buckets.windows(2).any(|pair| pair == [(-1.0, 1), (1.0, 2)]), "{buckets:?}");
+}
+
+#[test]
+fn the_markers_are_fields_of_a_stored_point() {
+    let [line] = outcome(vec![metric(DELTA, vec![recorded(0, &[])])]).lines.try_into().unwrap();
+    for marker in exponential::MARKER_FIELDS {
+        assert!(line.contains(&format!(",{marker}=0,")), "{marker}");
+    }
+}
+
+#[test]
 fn json_gives_the_same_row_as_protobuf() {
     let point = ExponentialPoint {
         attributes: vec![attribute("a", "b")],
         sum: Some(-2.5),
         min: Some(-3.0),
         max: Some(0.5),
+        zero_threshold: 0.001,
         ..recorded(-1, &[0.0, 0.01, 0.5, -3.0])
     };
     let expected = outcome(vec![metric(DELTA, vec![point])]);
@@ -115,7 +150,7 @@ fn json_gives_the_same_row_as_protobuf() {
     let point = json!({
         "attributes": [{ "key": "a", "value": { "stringValue": "b" } }],
         "timeUnixNano": "5", "count": "4", "sum": -2.5, "min": -3, "max": 0.5, "scale": -1,
-        "zeroCount": "1",
+        "zeroCount": "1", "zeroThreshold": 0.001,
         "positive": { "bucketCounts": ["1", 0, 0, "1"], "offset": -4 },
         "negative": { "bucketCounts": ["1"] },
     });

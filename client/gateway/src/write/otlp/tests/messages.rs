@@ -147,6 +147,8 @@ pub(super) struct ExponentialPoint {
     pub(super) min: Option<f64>,
     #[prost(double, optional, tag = "13")]
     pub(super) max: Option<f64>,
+    #[prost(double, tag = "14")]
+    pub(super) zero_threshold: f64,
 }
 
 #[derive(Clone, PartialEq, Message)]
