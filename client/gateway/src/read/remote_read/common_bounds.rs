@@ -29,6 +29,7 @@ use super::{
     interpolation::{BoundsByMeasurement, BucketInterpolator, CommonBound, parse_bound},
     message::PromLabel,
     naming::{BUCKET_LABEL, FieldMetric, INFINITE_BOUND, SeriesOrigin},
+    prefetch::PrefetchedRows,
     selector::{CandidateMetrics, METRIC_BYTES, ScopeQueries, SeriesSelector},
 };
 use crate::write::otlp::exponential::MARKER_FIELDS;
@@ -42,6 +43,7 @@ impl CommonBounds {
     pub(super) async fn choose(
         selector: &SeriesSelector,
         queries: &ScopeQueries,
+        prefetched: &PrefetchedRows,
         candidates: &mut CandidateMetrics,
         held: &mut Held,
     ) -> Result<Self, Error> {
@@ -66,8 +68,11 @@ impl CommonBounds {
                 })
                 .collect();
 
-            // Three fields tell the kinds apart, which is all that most reads need.
+            // Three fields tell the kinds apart, and a small read has them in memory already.
             let measurements: Vec<_> = histograms.keys().collect();
+            if measurements.iter().all(|measurement| is_only_exponential(prefetched, measurement)) {
+                continue;
+            }
             let few = MARKER_FIELDS.into_iter().chain([INFINITE_BOUND]).map(Bytes::from).collect();
             let kinds = BucketSurvey::read(selector, queries, &measurements, few).await?;
             if !(kinds.has_explicit && kinds.has_exponential) {
@@ -95,6 +100,10 @@ impl CommonBounds {
             }
         }
         Ok(Self(Arc::new(by_measurement)))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Reads rows, in which mixed histograms have a field for each of their common bounds.
@@ -127,6 +136,16 @@ impl CommonBounds {
 
 fn is_marker(field: &[u8]) -> bool {
     MARKER_FIELDS.iter().any(|marker| marker.as_bytes() == field)
+}
+
+/// Whether the rows in memory prove that the read finds no explicit point in a measurement.
+fn is_only_exponential(prefetched: &PrefetchedRows, measurement: &[u8]) -> bool {
+    let is_exponential = |(_, rows): &(Bytes, Rows)| {
+        let count =
+            |field: &str| rows.column_named(field).map_or(0, |column| column.present.count());
+        MARKER_FIELDS.into_iter().any(|marker| count(marker) >= count(INFINITE_BOUND))
+    };
+    prefetched.of(measurement).is_some_and(|pieces| pieces.iter().all(is_exponential))
 }
 
 /// The buckets that the series of one histogram have in the range of a read. The sets have the

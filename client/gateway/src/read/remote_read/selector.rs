@@ -168,20 +168,15 @@ impl SeriesSelector {
             queries.0.insert(scope.clone(), Arc::clone(&known[&tags]));
         }
 
-        let common_bounds = if self.only_labels {
-            CommonBounds::default()
-        } else {
-            CommonBounds::choose(self, &queries, &mut candidates, &mut held).await?
-        };
-
         let mut listing =
             SeriesListing::new(budget.clone(), self.only_labels, self.evaluation.clone());
         let mut prefetched = PrefetchedRows::new(&budget);
+        let mut common_bounds = CommonBounds::default();
         let mut same_named = SameNamedSeries::new(&budget);
         let mut to_compare = overlaps::same_named(&candidates);
 
-        // Only the list shows whether a label has several spellings. In that rare case, the series
-        // are compared and then listed again.
+        // Only the list shows whether a label has several spellings, or a histogram has both kinds
+        // of buckets. In those rare cases, the series are compared and then listed again.
         for is_last_pass in [false, true] {
             for (measurement, metrics) in to_compare {
                 let whole = Query { measurement: Some(measurement.clone()), ..query.clone() };
@@ -216,9 +211,18 @@ impl SeriesSelector {
                 }
             }
 
-            if is_last_pass || spellings.mixed.is_empty() {
+            if is_last_pass {
                 break;
             }
+            if !self.only_labels {
+                common_bounds =
+                    CommonBounds::choose(self, &queries, &prefetched, &mut candidates, &mut held)
+                        .await?;
+            }
+            if spellings.mixed.is_empty() && common_bounds.is_empty() {
+                break;
+            }
+
             listing.clear();
             prefetched = PrefetchedRows::new(&budget);
             to_compare = candidates
