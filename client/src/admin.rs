@@ -36,6 +36,7 @@ mod reach;
 mod recovery;
 mod repair;
 mod restore;
+mod retention;
 mod shards;
 mod status;
 mod time;
@@ -131,6 +132,7 @@ impl<'a> Admin<'a> {
     pub async fn change_metadata(self, change: Change) -> Result<Outcome, Error> {
         let deadline = Instant::now() + self.core.config.meta_timeout;
         self.core.reached(deadline).await?;
+        self.check_retention(&change).await?;
         cluster::propose(self.core, change, deadline).await.map(|proposed| proposed.outcome)
     }
 

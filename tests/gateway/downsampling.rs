@@ -9,12 +9,17 @@ use std::{net::Ipv4Addr, num::NonZeroU64, time::Duration};
 use quorate_backup::{BackupOptions, Restore, RestoreOptions, backup};
 use quorate_client::{Client, Level, WriteOptions, write::LineOptions};
 use quorate_gateway::{Gateway, GatewayConfig};
-use quorate_protocol::{definition::Edit, id::NodeId};
+use quorate_protocol::{
+    change::{Change, Outcome, PolicyChange},
+    definition::Edit,
+    id::NodeId,
+};
 use quorate_status::continuous_queries;
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, host},
     observe::{create_database, wait_for, wait_healthy, wait_until},
     ql::{put, ql, try_ql},
+    raw::{Raw, propose},
 };
 use serde_json::Value;
 use tempfile::TempDir;
@@ -170,6 +175,24 @@ impl Scene {
 
     pub async fn put(&self, policy: &str, lines: &str) {
         put(&self.client, policy, lines).await.unwrap();
+    }
+
+    /// Changes the metadata as the client of an earlier release does, which checks no retention.
+    pub async fn change_unchecked(&mut self, change: &Change) {
+        let raw = Raw::new(self.client.env().clone(), self.cluster.client_credentials("earlier"));
+        let node = self.cluster.ids().into_iter().find(|node| self.cluster.runs(*node)).unwrap();
+        let connection = raw.connect(&self.client.map(), node).await;
+        let outcome = propose(&connection, change, 9_000).await;
+        assert!(!matches!(outcome, Outcome::Refused { .. }), "{outcome:?}");
+        self.client.current_map(MINUTE).await.unwrap();
+    }
+
+    /// Sets the retention of the policy `raw`, even if that is too short for a query.
+    pub async fn force_retention(&mut self, seconds: u64) {
+        let database = "metrics".to_owned();
+        let change = PolicyChange { duration: Some(seconds * SECOND), ..PolicyChange::default() };
+        self.change_unchecked(&Change::AlterPolicy { database, name: "raw".to_owned(), change })
+            .await;
     }
 
     /// Creates a continuous query without `RESAMPLE`.

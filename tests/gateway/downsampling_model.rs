@@ -14,7 +14,11 @@ mod rule;
 
 use std::{collections::BTreeMap, ops::Range, panic::catch_unwind, time::Duration};
 
-use quorate_client::{Client, Level, WriteOptions, admin::PolicyOptions, write::LineOptions};
+use quorate_client::{
+    Client, Level, WriteOptions,
+    admin::{Change, PolicySpec},
+    write::LineOptions,
+};
 use quorate_influxql::{Engine, Limits, admin::ContinuousQuery};
 use quorate_segment::disk::Keep;
 use quorate_tests::harness::{
@@ -91,15 +95,16 @@ async fn write(client: &Client, database: &str, key: Key, value: i64, level: Lev
     }
 }
 
-/// Uses the client's own call, because a statement refuses a retention that is too short for the
-/// query `running`.
-async fn create_source(client: &Client) {
-    let options = PolicyOptions {
-        retention: Some(Duration::from_secs(30 * 24 * HOUR)),
-        shard_duration: Some(Duration::from_secs(HOUR)),
-        replication: Some(3),
+/// The retention is too short for the query `running`.
+async fn create_source(scene: &mut Scene) {
+    let policy = PolicySpec {
+        name: "raw".to_owned(),
+        duration: 30 * 24 * HOUR * SECOND,
+        group_duration: HOUR * SECOND,
+        replication: 3,
     };
-    client.admin().create_policy("metrics", "raw", &options).await.unwrap();
+    let database = "metrics".to_owned();
+    scene.change_unchecked(&Change::CreatePolicy { database, policy, default: false }).await;
 }
 
 impl World {
@@ -108,7 +113,7 @@ impl World {
         for database in ["metrics", "archive"] {
             create_database(&scene.client, database, 3).await;
         }
-        create_source(&scene.client).await;
+        create_source(&mut scene).await;
         let writers = [scene.host(0).await, scene.host(SKEW).await, scene.host(-SKEW).await];
         let origin = scene.next_window(2 * WINDOW).await - 2 * WINDOW;
 
@@ -350,13 +355,10 @@ impl World {
         self.focus = Some(key);
     }
 
-    /// Uses the client's own call, because a statement refuses to make the retention too short for
-    /// the query `running`. With 0 seconds, points are kept forever.
+    /// With 0 seconds, points are kept forever.
     async fn set_retention(&mut self, seconds: u64) {
         self.tell(&format!("the retention becomes {seconds} s"));
-        let retention = Some(Duration::from_secs(seconds));
-        let options = PolicyOptions { retention, ..PolicyOptions::default() };
-        self.scene.client.admin().alter_policy("metrics", "raw", &options).await.unwrap();
+        self.scene.force_retention(seconds).await;
     }
 
     async fn change_retention(&mut self) {
@@ -395,7 +397,7 @@ impl World {
             self.run("metrics", "DROP RETENTION POLICY raw ON metrics").await;
             pass(self.dice.below(8)).await;
             self.tell("the source policy is created again");
-            create_source(&self.scene.client).await;
+            create_source(&mut self.scene).await;
             self.model.lose(&SOURCES, &ALWAYS, self.scene.now() + WINDOW);
         }
     }

@@ -4,9 +4,6 @@
 //! Invariant: from a source that may be incomplete, a result is written only where the target has
 //! none, and none was deleted.
 
-use std::time::Duration;
-
-use quorate_client::admin::PolicyOptions;
 use quorate_influxql::{Engine, Limits, admin::ContinuousQuery};
 use quorate_tests::harness::{
     limit::simulated,
@@ -165,7 +162,7 @@ fn a_query_that_cannot_be_right_is_refused_unless_it_is_stored() {
 #[test]
 fn an_open_window_keeps_its_result_once_its_first_points_have_expired() {
     simulated(async {
-        let scene = Scene::start(6252).await;
+        let mut scene = Scene::start(6252).await;
         scene.ql(RAW).await;
         let start = (scene.now() / HOUR - 12) * HOUR;
         scene.put("raw", &format!("m v=10i {start}\nm v=1i {}", scene.now())).await;
@@ -182,10 +179,7 @@ fn an_open_window_keeps_its_result_once_its_first_points_have_expired() {
             scene.values("ALTER RETENTION POLICY raw ON metrics DURATION 6h").await.unwrap_err();
         assert!(error.contains("DROP CONTINUOUS QUERY c ON metrics"), "{error}");
 
-        // The client's own call knows no queries, and stands for an earlier release here.
-        let retention = Some(Duration::from_secs(6 * HOUR));
-        let shorter = PolicyOptions { retention, ..PolicyOptions::default() };
-        scene.client.admin().alter_policy("metrics", "raw", &shorter).await.unwrap();
+        scene.force_retention(6 * HOUR).await;
         scene.becomes("SELECT sum(v) FROM raw.m", "1").await;
         scene.stays(RESULTS, "11").await;
         scene.finish().await;

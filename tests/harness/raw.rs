@@ -126,12 +126,17 @@ pub async fn create_groups(
     proposed.index
 }
 
-/// Proposes a change through this node, and returns the reason why it was refused.
-pub async fn refusal_of(connection: &Arc<Connection>, change: &Change, deadline_ms: u32) -> String {
+/// Proposes a change through this node, and returns its outcome.
+pub async fn propose(connection: &Arc<Connection>, change: &Change, deadline_ms: u32) -> Outcome {
     let request = Propose { deadline_ms, forwarded: false, after: MetaIndex(u64::MAX) };
     let deadline = Instant::now() + TIME_LIMIT;
     let reply = connection.exchange(&request, change.encode().unwrap(), deadline, 1 << 20).await;
-    match reply.unwrap().0.outcome {
+    reply.unwrap().0.outcome
+}
+
+/// Proposes a change through this node, and returns the reason why it was refused.
+pub async fn refusal_of(connection: &Arc<Connection>, change: &Change, deadline_ms: u32) -> String {
+    match propose(connection, change, deadline_ms).await {
         Outcome::Refused { detail, .. } => detail,
         outcome => panic!("{change:?} was not refused: {outcome:?}"),
     }

@@ -55,7 +55,7 @@ impl ImportedQuery {
         known: &'k Definitions,
     ) -> Option<&'k definition::ContinuousQuery> {
         let text = self.statement.to_string();
-        known.queries().find(|query| query.text == text)
+        known.queries().find(|query| query.text.eq_ignore_ascii_case(&text))
     }
 
     pub(crate) fn reads(&self, PlannedTable { target, .. }: &PlannedTable) -> bool {

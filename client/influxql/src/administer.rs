@@ -13,10 +13,7 @@ mod users;
 use quorate_client::{Client, admin::Change, error::Code};
 use quorate_protocol::{boxed, definition::Edit, id::ShardId, shell};
 
-pub use self::{
-    continuous::{check_new_policy_for_queries, check_retention_for_queries},
-    statistics::Statistic,
-};
+pub use self::statistics::Statistic;
 use crate::{
     Command, Loss,
     admin::{Admin, DestinationUrl, SubscriptionName},

@@ -10,6 +10,8 @@
 //! - `lineage` finds the source data of a result.
 //! - `history` and `losses` track which data that source has lost.
 //! - `stored` reads the values that the target already has.
+//! - `boundaries` recognises those that were stored under other rules of a time zone.
+//! - `collisions` says whether one row of a run may replace another.
 //! - `pass` executes runs under the write rule.
 //! - `mode` says whether those runs serve a gateway, a backfill, an audit or an import.
 //! - `stride` chooses the runs of a backfill.
@@ -20,6 +22,8 @@
 //! Invariant: this file and `rule`, `lineage`, `history` and `stride` do no I/O.
 
 mod audit;
+mod boundaries;
+mod collisions;
 mod history;
 mod lineage;
 mod losses;
@@ -49,10 +53,13 @@ use quorate_protocol::{
     },
 };
 
+pub(crate) use self::collisions::strict_statement;
 use self::lineage::{LineageOrigin, QueryLineage};
 #[doc(hidden)]
 pub use self::{
     audit::{AuditStep, Finding},
+    boundaries::OldResult,
+    collisions::shown_statement,
     losses::PRUNED_TAG,
     saving::Saving,
 };
@@ -98,6 +105,12 @@ pub struct Query {
     mark: u64,
     /// Why the query cannot be computed twice, regardless of other queries. It is `None` if it can.
     unrepeatable: Option<&'static str>,
+    /// Whether the boundaries of its windows depend on the rules of a time zone.
+    follows_zone: bool,
+    /// Whether one of its functions can give a series several rows with one time.
+    repeats_times: bool,
+    /// Whether a run fails if two of its rows collide.
+    is_strict: bool,
     /// The user with whose rights the query runs, and the rights that the query needs.
     owner: Option<(Owner, Vec<Need>)>,
 }
@@ -111,7 +124,8 @@ impl Query {
         let (owner, statement) = Owner::split(text);
         let query = ContinuousQuery::parse(text)?;
         let parsed = Self::of(&query, series_hash(statement.as_bytes()))?;
-        Ok(Self { owner: owner.map(|owner| (owner, query.needs())), ..parsed })
+        let owner = owner.map(|owner| (owner, query.needs()));
+        Ok(Self { owner, is_strict: collisions::is_strict(statement), ..parsed })
     }
 
     /// Analyses a query. `hash` is the hash of its text, from which its mark is taken.
@@ -127,6 +141,8 @@ impl Query {
         } else {
             schedule.has_forecasts().then_some(FORECAST_REASON)
         };
+        let follows_zone = select.zone.is_some() && boundaries::can_shift(&schedule);
+
         Ok(Self {
             schedule,
             database: query.database.clone(),
@@ -137,6 +153,9 @@ impl Query {
             // version that ends in them.
             mark: (hash % (1 << MARK_BITS)) | 0b111,
             unrepeatable,
+            follows_zone,
+            repeats_times: collisions::repeats_times(select),
+            is_strict: false,
             owner: None,
         })
     }
@@ -292,7 +311,7 @@ impl Query {
     }
 
     /// Whether points with this retention, in ns, expire before their last run reads them.
-    pub(crate) fn outlasts(&self, retention_ns: u64) -> bool {
+    fn outlasts(&self, retention_ns: u64) -> bool {
         retention_ns > 0
             && Duration::from_nanos(retention_ns) < self.schedule.max_wait_for_final_run()
     }

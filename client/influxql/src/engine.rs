@@ -85,8 +85,8 @@ pub struct Context {
     /// The retentions that the request writes in minutes, and so may mean as months.
     #[doc(hidden)]
     pub retentions_in_minutes: Vec<std::time::Duration>,
-    /// Whether a row of `INTO` may replace another row of the same statement. A stored continuous
-    /// query must keep running even then.
+    /// Whether a row of `INTO` may replace another row of the same statement. An imported
+    /// continuous query, or one of an earlier release, must keep running even then.
     #[doc(hidden)]
     pub allows_collisions: bool,
 }

@@ -120,14 +120,6 @@ pub use self::{
     running::RunningQuery,
     syntax::{Name, keywords},
 };
-#[doc(hidden)]
-pub use self::{
-    administer::{check_new_policy_for_queries, check_retention_for_queries},
-    manage::two_copies_warning,
-    messages::Messages,
-    syntax::{parse_with_minutes, retentions_in_minutes},
-    written::WriteCounter,
-};
 pub use self::{
     column::Column,
     engine::{Context, Engine},
@@ -147,6 +139,13 @@ pub use self::{
     },
     written::Written,
     zone::Tz,
+};
+#[doc(hidden)]
+pub use self::{
+    manage::two_copies_warning,
+    messages::Messages,
+    syntax::{parse_with_minutes, retentions_in_minutes},
+    written::WriteCounter,
 };
 
 #[cfg(test)]

@@ -130,11 +130,6 @@ async fn create_database(
     policy: Option<&str>,
     options: &PolicyOptions,
 ) -> Result<(), Error> {
-    if client.map().database_named(name).is_none() {
-        let first = spec(policy.unwrap_or(FIRST_POLICY), options);
-        crate::check_new_policy_for_queries(client, name, &first, true).await?;
-    }
-
     if let Some(policy) = policy.filter(|policy| *policy != FIRST_POLICY) {
         create_with_policy(client, name, policy, &replication_factor(options)).await?;
     }
@@ -242,8 +237,12 @@ async fn create_policy(
     database: &str,
     change: &PolicyChange,
 ) -> Result<(), Error> {
-    let new = spec(&change.name, &change.options);
-    crate::check_new_policy_for_queries(client, database, &new, change.default).await?;
+    // `DEFAULT` takes a second change, whose refusal must not leave the policy behind.
+    if change.default {
+        let policy = spec(&change.name, &change.options);
+        let whole = Change::CreatePolicy { database: database.to_owned(), policy, default: true };
+        client.admin().check_retention(&whole).await?;
+    }
 
     let name = Some(change.name.as_str());
     let options = as_imported(client, database, name, &change.options).await?;
@@ -271,10 +270,6 @@ async fn alter_policy(
     }
     let policy = source::policy(source::database(&map, Some(database))?, Some(&change.name))?;
     shortening::check(client, database, policy, change, short_retentions, in_minutes).await?;
-
-    if let Some(retention_ns) = shortening::shorter_retention(policy, &change.options) {
-        crate::check_retention_for_queries(client, policy, retention_ns).await?;
-    }
 
     let options = replication_factor(&change.options);
     if options != PolicyOptions::default() {

@@ -3,9 +3,11 @@
 //!
 //! Invariants: a result is pruned only if its window is finished, has no expired points, and was
 //! just computed without a failure. The query itself must have written it, and there must be
-//! [evidence](super::evidence) that its points were deleted.
+//! [evidence](super::evidence) that its points were deleted. A result on an old boundary of the
+//! query's time zone is deleted only if its source is complete, and before its successor is
+//! written, so a window never has both.
 
-use std::{ops::Range, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use quorate_influxql::continuous::{Outcome, Overwrite, Selection};
 use quorate_protocol::{boxed, id::Version, message::TagMatch};
@@ -13,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Advice, Error, Mend, Result,
-    compare::{ComparedWindows, ResultComparison, ResultFilter},
+    compare::{ComparedWindows, ResultComparison, ResultFilter, WindowResults},
     correction::RestoredWindows,
     evidence::DeletionEvidence,
     followers::ClusterQuery,
@@ -75,8 +77,12 @@ impl Overwritten {
 struct BackfillPass<'a> {
     defined: &'a ClusterQuery,
     comparison: ResultComparison<'a>,
-    /// For `--prune`, the windows that may lose results, and the deletions in their source.
-    pruning: Option<(Range<i64>, DeletionEvidence<'a>)>,
+    /// The windows that may lose a result because they have no points.
+    removable: Range<i64>,
+    /// For `--prune`, the deletions in their source.
+    pruning: Option<DeletionEvidence<'a>>,
+    /// The number of results that take the place of one on an old boundary.
+    moved: u64,
     summary: Overwritten,
     kept: KeptByReason,
 }
@@ -84,7 +90,8 @@ struct BackfillPass<'a> {
 impl BackfillPass<'_> {
     /// Returns the old and the new results of the next windows.
     async fn next(&mut self, progress: &(dyn Fn(i64) + Sync)) -> Result<Option<ResultValues>> {
-        let Some(ComparedWindows { windows, outcome, .. }) = self.comparison.next(progress).await?
+        let Some(ComparedWindows { times, windows, outcome }) =
+            self.comparison.next(progress).await?
         else {
             return Ok(None);
         };
@@ -94,19 +101,33 @@ impl BackfillPass<'_> {
                  failed: {why}"
             );
         }
+        let mut values = ResultValues::default();
+        if outcome.failures.is_empty() {
+            self.remove_emptied(&windows, &overlap(&times, &self.removable), &mut values);
+        }
         self.summary.outcome.tally += outcome.tally;
         self.summary.outcome.failures.extend(outcome.failures);
 
         let query = &self.defined.query;
-        let mut values = ResultValues::default();
         for (start, results) in windows {
-            let adds = results.values().any(|pair| pair.stored.is_none() && pair.is_overwritten);
+            let adds = results.values().any(|pair| {
+                pair.stored.is_none() && pair.is_overwritten && !pair.has_only_old_result()
+            });
 
             // A query that chooses its rows may have points for a result at another time.
             let with_points = results.iter().filter(|(_, pair)| pair.computed.is_some());
             let with_points: Vec<_> = with_points.map(|((track, _), _)| track.clone()).collect();
 
             for ((track, time), pair) in results {
+                if pair.removes_old_results {
+                    let moved = u64::from(pair.has_only_old_result());
+                    self.moved += moved;
+                    self.summary.pruned += pair.old_results.len() as u64 - moved;
+                    for old in pair.old_results {
+                        values.add(&track, old.time, Some(old.value), None);
+                    }
+                }
+
                 if pair.is_overwritten {
                     values.add(&track, time, pair.stored.map(|stored| stored.value), pair.computed);
                     continue;
@@ -115,9 +136,9 @@ impl BackfillPass<'_> {
                     && self.defined.project(&track.series) == track.series;
                 let Some(stored) = pair.stored.filter(|_| is_empty) else { continue };
 
-                match self.pruning.as_mut().filter(|(times, _)| times.contains(&start)) {
+                match self.pruning.as_mut().filter(|_| self.removable.contains(&start)) {
                     Some(_) if !query.has_marked(stored.version) => self.summary.foreign += 1,
-                    Some((_, evidence)) => {
+                    Some(evidence) => {
                         if evidence.shows_deletion(&track, time, stored.version) {
                             self.summary.pruned += 1;
                             values.add(&track, time, Some(stored.value), None);
@@ -138,6 +159,38 @@ impl BackfillPass<'_> {
             }
         }
         Ok(Some(values))
+    }
+
+    /// Removes the old results within `times` whose points now all belong to an adjacent window,
+    /// and would otherwise count twice.
+    fn remove_emptied(
+        &mut self,
+        windows: &BTreeMap<i64, WindowResults>,
+        times: &Range<i64>,
+        values: &mut ResultValues,
+    ) {
+        let query = &self.defined.query;
+        let pairs = windows.values().flatten();
+        for ((track, _), pair) in
+            pairs.filter(|(_, pair)| pair.is_overwritten || pair.stored.is_some())
+        {
+            for old in &pair.overlapping {
+                let start = query.result_window(old.time).start;
+                let own = windows.get(&start).and_then(|all| all.get(&(track.clone(), start)));
+                if !times.contains(&start) || own.is_some_and(|own| own.computed.is_some()) {
+                    continue;
+                }
+
+                // The source may never have had the points of an imported result.
+                if query.has_marked(old.version) {
+                    self.summary.pruned += 1;
+                    values.add(track, old.time, Some(old.value.clone()), None);
+                } else {
+                    let kept = self.kept.entry(KeptResultReason::OldBoundary).or_default();
+                    kept.add(query, track, start);
+                }
+            }
+        }
     }
 }
 
@@ -198,7 +251,12 @@ impl<'a> Mend<'a> {
         let work = work.map_err(Error::new)?;
         let progress = self.progress;
         let outcome = work.run(true, |percent| progress("computing", percent, 100)).await;
-        let outcome = outcome.map_err(Error::new)?;
+        let mut outcome = outcome.map_err(Error::new)?;
+
+        // The computation has found no value where an old result was just deleted.
+        let moved = pass.moved.min(outcome.tally.added);
+        outcome.tally.added -= moved;
+        outcome.tally.replaced += moved;
 
         let mut advice = self.correct_results(RunDirection::Apply, &RestoredWindows::new()).await?;
         advice.results.insert(0, QueryReport::new(&defined, &pass.kept));
@@ -231,15 +289,16 @@ impl<'a> Mend<'a> {
         let window = |time| query.schedule.window(time);
         let windows = window(times.start).start..window(times.end.saturating_sub(1)).end;
 
+        let (database, policy) = query.target();
+        let horizon = StorageLocation { client: self.client, database, policy, field: None }
+            .earliest_accepted_time();
+        let unexpired = query.first_unexpired(&self.client.map(), now).max(horizon);
+        let removable = overlap(&times, &(unexpired..open_from(query, now)));
+
         let mut pruning = None;
         if backfill.prunes {
-            let (database, policy) = query.target();
-            let horizon = StorageLocation { client: self.client, database, policy, field: None }
-                .earliest_accepted_time();
-            let unexpired = query.first_unexpired(&self.client.map(), now).max(horizon);
-            let evidence =
-                DeletionEvidence::collect(self.client, query, &windows, &self.others).await?;
-            pruning = Some((overlap(&times, &(unexpired..open_from(query, now))), evidence));
+            pruning =
+                Some(DeletionEvidence::collect(self.client, query, &windows, &self.others).await?);
         }
 
         let filter = ResultFilter::selected(defined, backfill.selection());
@@ -247,7 +306,8 @@ impl<'a> Mend<'a> {
         let mut comparison = ResultComparison::new(self.client, filter, spans, false).await?;
         comparison.includes_empty_windows = backfill.prunes;
         let summary = Overwritten::default();
-        Ok(BackfillPass { defined, comparison, pruning, summary, kept: KeptByReason::new() })
+        let kept = KeptByReason::new();
+        Ok(BackfillPass { defined, comparison, removable, pruning, moved: 0, summary, kept })
     }
 
     /// Reports the percentage of the job's times that lies before `time`.

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use quorate_client::{Bytes, Client, Query as Read};
-use quorate_influxql::continuous::{AuditStep, Outcome, Overwrite, Selection, Stride};
+use quorate_influxql::continuous::{AuditStep, OldResult, Outcome, Overwrite, Selection, Stride};
 use quorate_protocol::{id::Version, point::Value, ranges::Ranges};
 
 use super::{
@@ -40,13 +40,26 @@ pub(super) struct ResultPair {
     pub(super) is_overwritten: bool,
     /// Whether the query itself would write the computed value after a late point.
     pub(super) follows_late_points: bool,
+    /// The window's results on old boundaries of the time zone, and whether a backfill with
+    /// `--overwrite` would delete them.
+    pub(super) old_results: Vec<OldResult>,
+    pub(super) removes_old_results: bool,
+    /// The old results of adjacent windows that may count some of the same points.
+    pub(super) overlapping: Vec<OldResult>,
 }
 
 impl ResultPair {
+    /// Whether the only stored result lies on an old boundary, so the computed value would be a
+    /// second one.
+    pub(super) const fn has_only_old_result(&self) -> bool {
+        self.stored.is_none() && !self.old_results.is_empty()
+    }
+
     /// Whether both values are equal. A filler such as that of `fill(0)` also matches a missing
     /// value, because it depends on the range of a run whether a series gets one.
     pub(super) fn matches(&self, defined: &ClusterQuery) -> bool {
         match (&self.stored, &self.computed) {
+            _ if self.has_only_old_result() => false,
             (Some(stored), Some(computed)) => is_close(&stored.value, computed),
             (Some(StoredResult { value, .. }), None) | (None, Some(value)) => {
                 defined.query.may_be_filler(value)
@@ -250,6 +263,9 @@ impl<'a> ResultComparison<'a> {
                         computed: Some(finding.value),
                         is_overwritten: finding.is_overwritten,
                         follows_late_points: finding.follows_late_points,
+                        old_results: finding.old_results,
+                        removes_old_results: finding.removes_old_results,
+                        overlapping: finding.overlapping,
                     };
                     let window = chunk.windows.entry(schedule.window(finding.time).start);
                     window.or_default().insert((track, finding.time), pair);

@@ -182,6 +182,10 @@ impl QueryCorrection<'_> {
         let is_restored = self.restored.contains(start)
             && results.values().all(|pair| pair.matches(self.defined));
         for ((track, time), pair) in results {
+            if pair.has_only_old_result() {
+                continue;
+            }
+
             let old = pair.stored.map(|stored| stored.value);
             let is_equal = old
                 .as_ref()
@@ -419,8 +423,8 @@ impl Mend<'_> {
 
         let mut windows = WindowSet::default();
         for timed in values.old.tracks.values().chain(values.new.tracks.values()).flatten() {
-            if !windows.contains(timed.time) {
-                windows.add(defined.query.schedule.window(timed.time));
+            if !windows.contains(timed.time) || defined.query.may_have_old_results() {
+                windows.add(defined.query.result_window(timed.time));
             }
         }
 
@@ -502,23 +506,30 @@ impl Mend<'_> {
             // Without its query, a result is its own unit.
             let defined = queries.iter().find(|defined| defined.id == piece.query);
             let window =
-                |time: i64| defined.map_or(time..time + 1, |own| own.query.schedule.window(time));
+                |time: i64| defined.map_or(time..time + 1, |own| own.query.result_window(time));
             let mut skipped: WindowSet =
                 changed.tracks.values().flatten().map(|timed| window(timed.time)).collect();
-            skipped.add(i64::MIN..side.earliest_accepted_time());
-            let is_restored = |_: &SeriesField, time| !skipped.contains(time);
+            let horizon = side.earliest_accepted_time();
+            skipped.add(i64::MIN..horizon);
+
+            // A result on an old boundary may lie before its window, whose fate it must share.
+            let is_skipped =
+                |time: i64| time < horizon || skipped.contains(time.max(window(time).start));
+            let is_restored = |_: &SeriesField, time| !is_skipped(time);
+
+            // Remove first. Between restored values, each result would need a record of its own.
+            stored.subtract(&old);
+            self.remove_results(&piece.place, stored.filter(&is_restored)).await?;
 
             // The old values get no mark, because they may be corrections by hand.
             let present = self.version_above_deletions(vec![&piece.place]).await?;
             let version = Version(present.0.max(piece.version.0) + 1);
             self.write_results(&piece.place, &old.filter(&is_restored), version).await?;
-            stored.subtract(&old);
-            self.remove_results(&piece.place, stored.filter(&is_restored)).await?;
 
             let windows = restored.entry(piece.query).or_default();
             windows.extend(piece.windows.iter().flat_map(|times| skipped.gaps(times)));
             if self.is_backfilled(piece.query) {
-                self.state.unwritten += old.filter(&|_, time| skipped.contains(time)).count();
+                self.state.unwritten += old.filter(&|_, time| is_skipped(time)).count();
             }
         }
         Ok(restored)

@@ -49,6 +49,8 @@ pub(super) enum KeptResultReason {
     CutUnchanged,
     /// Another result meets this one at its new name.
     Collided,
+    /// Another writer's result lies on an old boundary of the time zone, and its window is empty.
+    OldBoundary,
 }
 
 impl KeptResultReason {
@@ -80,6 +82,10 @@ impl KeptResultReason {
             Self::Collided => {
                 "two results collide in a window that is not computed again, and --on-conflict \
                  overwrite keeps one of the two results and does not add them"
+            }
+            Self::OldBoundary => {
+                "the window has no points, and its result from other rules of the time zone was \
+                 not written by this query"
             }
         };
         text.to_owned()

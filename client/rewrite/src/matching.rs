@@ -322,7 +322,8 @@ impl Mend<'_> {
                 if !unlisted.contains(start) {
                     let kept =
                         kept.entry(reason.unwrap_or(KeptResultReason::Unmatched)).or_default();
-                    for ((track, time), _) in stored() {
+                    let old = results.iter().filter(|(_, pair)| pair.has_only_old_result());
+                    for ((track, time), _) in stored().chain(old) {
                         kept.add(query, track, *time);
                     }
                 }

@@ -182,7 +182,8 @@ impl Admin<'_> {
     /// and queries use it if they name it, or if [`Self::set_default_policy`] makes it the default.
     ///
     /// # Errors
-    /// As [`Self::create_database_with`]; [`Code::DatabaseNotFound`].
+    /// As [`Self::create_database_with`]; [`Code::DatabaseNotFound`]. [`Code::Invalid`] if a
+    /// continuous query reads a policy of this name, and needs its points for longer.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the change may still take effect, as after a timeout.
@@ -199,7 +200,8 @@ impl Admin<'_> {
     }
 
     /// Changes the given settings of a retention policy. They apply to shard groups that are
-    /// created from now on; a shorter retention applies at once.
+    /// created from now on; a shorter retention applies at once. A retention that is too short for
+    /// a continuous query is refused.
     ///
     /// # Errors
     /// [`Code::DatabaseNotFound`], [`Code::PolicyNotFound`], [`Code::Invalid`],

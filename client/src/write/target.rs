@@ -10,10 +10,11 @@ use std::sync::{
 };
 
 use quorate_protocol::{batch::Batch, code::Code, map::ClusterMap};
+use tokio::time::timeout_at;
 
 use super::{WhenBudgetFull, WriteCoordinator};
 use crate::{
-    admin::PolicyOptions,
+    admin::{Admin, PolicyOptions},
     config::WriteOptions,
     core::{ClientCore, cluster, versions::WriteOrderTicket},
     error::{Advice, Error, Explanation, PendingRows, WriteError},
@@ -78,7 +79,15 @@ impl WriteCoordinator<'_> {
         let Some(options) = self.create.filter(|_| map.database_named(name).is_none()) else {
             return Ok(map);
         };
-        match self.propose(options.new_database(name)).await {
+
+        let change = options.new_database(name);
+        let check = Admin::new(self.core).check_retention(&change);
+        // Once the deadline has passed, the proposal reports that.
+        let created = match timeout_at(self.requirements.deadline, check).await {
+            Ok(Err(error)) => Err(error),
+            _ => self.propose(change).await,
+        };
+        match created {
             Ok(_) => {}
             // Another client has just created the database with other settings.
             Err(error) if error.code() == Code::AlreadyExists => {

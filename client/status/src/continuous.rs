@@ -3,9 +3,14 @@
 use quorate_client::admin::{ClusterMap, Definitions};
 use quorate_influxql::{
     Owner,
-    continuous::{Query, REASONS, Relations},
+    continuous::{Query, REASONS, Relations, shown_statement},
 };
+use quorate_protocol::definition::SkipReason;
 use serde_json::{Value, json};
+
+/// The stored progress has one reason for both cases.
+const FOREIGN_OR_OLD: &str = "the target has a value that this query has not written, or a result \
+                              from other rules of its time zone";
 
 /// Describes each continuous query as a JSON object, oldest first.
 ///
@@ -30,24 +35,32 @@ pub fn continuous_queries(known: &Definitions, map: &ClusterMap) -> Vec<Value> {
         let percent = backfill.map(|(asked, done)| {
             100 * u128::from(done.abs_diff(asked.from)) / u128::from(asked.to.abs_diff(asked.from))
         });
-        let (owner, statement) = Owner::split(&query.text);
+        let (owner, _) = Owner::split(&query.text);
         let left_alone =
             known.runs.of(query.id).map(|progress| progress.left_alone()).unwrap_or_default();
+        let may_be_old = parsed.as_ref().is_some_and(Query::may_have_old_results);
+        let why_left_alone = left_alone.last_reason.map(|reason| match reason {
+            SkipReason::Foreign if may_be_old => FOREIGN_OR_OLD,
+            _ => REASONS[reason as usize],
+        });
+        let warnings =
+            parsed.iter().flat_map(|query| [query.warning(map), query.collision_warning(map)]);
+        let warnings: Vec<_> = warnings.flatten().collect();
 
         Some(json!({
             "database": map.database(query.database)?.name,
             "name": query.name,
-            "query": statement,
+            "query": shown_statement(&query.text),
             "owner": owner.as_ref().map(Owner::name),
             "lag_s": known.lag(query).as_secs(),
             "error": known.runs.of(query.id).and_then(|progress| progress.error.as_ref()),
             "backfill_percent": percent.map(|percent| percent as u8),
             "runner": runner,
-            "warnings": Vec::from_iter(parsed.as_ref().and_then(|query| query.warning(map))),
+            "warnings": warnings,
             "late_points": unrepeatable.is_none(),
             "why_no_late_points": unrepeatable,
             "left_alone": left_alone.count,
-            "why_left_alone": left_alone.last_reason.map(|reason| REASONS[reason as usize]),
+            "why_left_alone": why_left_alone,
         }))
     });
     described.collect()

@@ -105,7 +105,8 @@ async fn list(client: &Client, level: &ListLevel, json: bool) -> Result<(), Fail
                 &["'quorate cq backfill --help' shows how to overwrite such a result"],
             );
         }
-        if let Some(warning) = query["warnings"][0].as_str() {
+        let warnings = query["warnings"].as_array().into_iter().flatten();
+        for warning in warnings.filter_map(Value::as_str) {
             tell(&format!("warning: {name} of {database}: {warning}"));
         }
     }

@@ -109,11 +109,6 @@ async fn create_database(args: CreateDatabaseArgs, env: Env) -> Result<(), Fail>
             group_duration: args.shard_duration.unwrap_or(0),
             replication: args.replication,
         };
-        if present.is_none() {
-            quorate_influxql::check_new_policy_for_queries(client, &args.name, &policy, true)
-                .await
-                .map_err(quorate_client::Error::from)?;
-        }
 
         let change = Change::CreateDatabase { name: args.name.clone(), policy };
         let outcome = client.admin().change_metadata(change).await?;

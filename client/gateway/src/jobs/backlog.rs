@@ -133,6 +133,14 @@ impl ContinuousQueryJob {
         let is_new = query.schedule.last_due(definition.due) < definition.due
             && definition.due.abs_diff(created) <= MAX_CLOCK_SKEW_NS;
 
+        // A gateway with other rules for the time zone may have stored these times. The window that
+        // ends just before such a due time would never be computed, nor would the first window.
+        let is_first_run = is_new && due == first_due;
+        let due =
+            if is_first_run { due } else { query.realigned(due, query.schedule.last_due(due)) };
+        let from = corrected.map_or(definition.from, |from| from.min(definition.from));
+        let from = query.realigned(from, query.schedule.window(from).start);
+
         let (sender, done) = watch::channel(due);
         let labels = [("database", query.database().to_owned()), ("name", definition.name.clone())];
         let history = state.map(|state| state.history.clone());
@@ -165,7 +173,7 @@ impl ContinuousQueryJob {
                 history,
                 (due.min(now).saturating_sub(1), previous_end),
             ),
-            from: corrected.map_or(definition.from, |from| from.min(definition.from)),
+            from,
             first_due,
             resumed_until: if is_new { previous_end } else { previous_end.max(created) },
             missed_until: began,

@@ -269,10 +269,10 @@ impl<'a> ContinuousQueryTask<'a> {
         let finished = schedule.open_before(self.next_due_time());
         let all = if only_urgent { &backlog.urgent } else { &backlog.candidates };
         let last = all.within(i64::MIN..finished).next_back()?;
-        Some(
-            schedule.window(last.end.saturating_sub(schedule.step()).max(last.start)).start
-                ..last.end,
-        )
+
+        // A candidate that was stored under other rules of the time zone ends within a window.
+        let end = schedule.window(last.end.saturating_sub(1)).end;
+        Some(schedule.window(end.saturating_sub(schedule.step()).max(last.start)).start..end)
     }
 
     /// Computes one step of candidates, and returns whether there was one.

@@ -6,15 +6,11 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use quorate_client::{
-    Client,
-    admin::{Policy, PolicySpec},
-};
 use quorate_protocol::{boxed, change::Change, definition::Edit, id::Version, map::ClusterMap};
 
 use super::{edit_definitions, stale_flags};
 use crate::{
-    Bound, Command, Name, Owner, Schedule,
+    Bound, Command, Owner, Schedule,
     admin::{Admin, ContinuousQuery},
     ast::{Expr, Field, Input, Measurement, Select, Statement},
     continuous,
@@ -22,7 +18,6 @@ use crate::{
     error::Error,
     manage::fresh_map,
     parse_commands, plan, source,
-    syntax::duration::short,
 };
 
 const DISTINCT_VALUES_COLLIDE: &str = "distinct() gives all values of a window the same time, so \
@@ -119,74 +114,28 @@ impl ContinuousQuery {
     }
 }
 
-/// Refuses to shorten a policy's retention to `retention_ns` if a continuous query would then lose
-/// points before it has read them for the last time.
-#[doc(hidden)]
-#[boxed]
-pub async fn check_retention_for_queries(
-    client: &Client,
-    policy: &Policy,
-    retention_ns: u64,
-) -> Result<(), Error> {
-    check_readers(client, &policy.name, retention_ns, |map, query, place| {
-        continuous::find(map, place).is_some_and(|(_, source)| source.id == policy.id)
-            && !query.outlasts(policy.duration)
-    })
-    .await
+/// What creates a continuous query.
+#[derive(Clone, Copy)]
+enum Creator<'a> {
+    /// A statement, with its sender if that is a user who is no admin.
+    Statement(Option<&'a Owner>),
+    /// An import, whose queries must run as they did in InfluxDB.
+    Import,
 }
 
-/// Like [`check_retention_for_queries`], for the creation of a policy. A stored query may still
-/// name a policy that was dropped. A policy that exists already is never refused.
-#[doc(hidden)]
-#[boxed]
-pub async fn check_new_policy_for_queries(
-    client: &Client,
-    database: &str,
-    policy: &PolicySpec,
-    is_default: bool,
-) -> Result<(), Error> {
-    if policy.duration == 0 {
-        return Ok(());
-    }
+impl Creator<'_> {
+    fn stored_text(self, query: &ContinuousQuery) -> Result<String, Error> {
+        let mut statement = query.to_string();
+        let Self::Statement(owner) = self else { return Ok(statement) };
 
-    check_readers(client, &policy.name, policy.duration, |map, _, (read_database, read_policy)| {
-        let own = map.database_named(database);
-        let exists = |name: &str| own.is_some_and(|own| own.policy_named(Some(name)).is_some());
-        // Without a policy of that name, `autogen` stands for the default policy.
-        let is_alias = is_default && read_policy == source::AUTOGEN && !exists(read_policy);
-        read_database == database
-            && !exists(&policy.name)
-            && (*read_policy == policy.name || is_alias)
-    })
-    .await
-}
-
-/// Refuses a retention that is too short for a stored query with a source that `is_affected`.
-async fn check_readers(
-    client: &Client,
-    policy: &str,
-    retention_ns: u64,
-    is_affected: impl Fn(&ClusterMap, &continuous::Query, &continuous::Place) -> bool,
-) -> Result<(), Error> {
-    let known = client.admin().definitions().await?;
-    let map = client.map();
-
-    for stored in known.queries() {
-        let Ok(query) = continuous::Query::parse(&stored.text) else { continue };
-        if query.outlasts(retention_ns)
-            && query.sources().any(|place| is_affected(&map, &query, place))
-        {
-            let name = Name(&stored.name);
-            let database = Name(query.database());
-            let needed = short(query.schedule.max_wait_for_final_run());
-            return Err(Error::statement(format!(
-                "the continuous query {name} needs the points of policy {policy:?} for {needed}, \
-                 so its results would be partial. Keep them for at least {needed}, or first run \
-                 DROP CONTINUOUS QUERY {name} ON {database}"
-            )));
+        if continuous::Query::of(query, 0)?.may_collide() {
+            statement = continuous::strict_statement(&statement);
         }
+        Ok(match owner {
+            Some(owner) => owner.join(&statement),
+            None => statement,
+        })
     }
-    Ok(())
 }
 
 impl Engine {
@@ -204,11 +153,12 @@ impl Engine {
             return Err(Error::Statement(why));
         }
 
-        self.create_for(context.owner.as_ref(), query, context.now, None).await
+        self.create_for(Creator::Statement(context.owner.as_ref()), query, context.now, None).await
     }
 
     /// Creates a continuous query at the time `now`. Unlike the statement, this also takes a query
-    /// whose results cannot all be right, so that an import leaves no query behind.
+    /// whose results cannot all be right, so that an import leaves no query behind. If two of its
+    /// rows collide, it stores one of them, as InfluxDB does.
     ///
     /// With `from`, the query also computes all past windows from that time on, and never writes an
     /// earlier window. It then also treats the results of any earlier query with the same text as
@@ -227,12 +177,12 @@ impl Engine {
         now: i64,
         from: Option<i64>,
     ) -> Result<(), Error> {
-        self.create_for(None, query, now, from).await
+        self.create_for(Creator::Import, query, now, from).await
     }
 
     async fn create_for(
         &self,
-        owner: Option<&Owner>,
+        creator: Creator<'_>,
         query: &ContinuousQuery,
         now: i64,
         from: Option<i64>,
@@ -279,7 +229,7 @@ impl Engine {
         let from = from.unwrap_or_else(|| schedule.times(now).start);
         let name = query.name.clone();
         let database = query.database.clone();
-        let text = owner.map_or_else(|| query.to_string(), |owner| owner.join(&query.to_string()));
+        let text = creator.stored_text(&query)?;
         // Check that the text to be stored can be parsed again. A bound parameter can have a value
         // that no InfluxQL literal can express.
         ContinuousQuery::parse(&text)?;

@@ -16,10 +16,10 @@ use quorate_protocol::{
 use super::users::not_found;
 use crate::{
     admin::{List, privilege},
+    continuous::shown_statement,
     dates,
     engine::{Context, Engine},
     error::Error,
-    owner::Owner,
     result::{Chunk, DESTINATIONS},
     show::catalog::{list, texts},
     syntax::duration::clock,
@@ -54,7 +54,7 @@ impl Engine {
                     let own = || known.queries().filter(|query| query.database == database.id);
                     let columns = [
                         ("name", texts(own().map(|query| query.name.clone()))),
-                        ("query", texts(own().map(|query| Owner::split(&query.text).1.to_owned()))),
+                        ("query", texts(own().map(|query| shown_statement(&query.text)))),
                     ];
                     list(Some(database.name.as_bytes()), columns)
                 })

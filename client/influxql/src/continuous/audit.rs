@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quorate_protocol::point::Value;
 
-use super::Outcome;
+use super::{OldResult, Outcome};
 
 /// One computed result.
 #[derive(Clone, Debug)]
@@ -21,6 +21,13 @@ pub struct Finding {
     pub is_overwritten: bool,
     /// Whether the write rule would let the query write it after a late point.
     pub follows_late_points: bool,
+    /// The results of its window that lie on old boundaries of the time zone.
+    pub old_results: Vec<OldResult>,
+    /// Whether an overwrite would delete those, which it must do before it writes the value.
+    pub removes_old_results: bool,
+    /// The old results of adjacent windows that covered a part of its window, if the source of both
+    /// windows is complete.
+    pub overlapping: Vec<OldResult>,
 }
 
 /// The findings of some consecutive windows.

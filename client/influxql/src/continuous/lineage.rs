@@ -97,6 +97,12 @@ impl QueryLineage {
         self.origins.len() > 1 || (!self.keeps_names && self.origins.iter().any(is_regex))
     }
 
+    /// Whether two measurements give different fields of results if they share no field. A
+    /// subquery may rename a field, and a filler takes the place of a missing one.
+    pub(super) const fn keeps_fields_apart(&self) -> bool {
+        !self.has_subquery && self.filler.is_none()
+    }
+
     /// Whether two series with equal results also have that result together.
     pub(super) fn is_idempotent(&self) -> bool {
         const FUNCTIONS: [&str; 6] = ["min", "max", "first", "last", "mean", "median"];

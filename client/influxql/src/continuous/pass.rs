@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //!
-//! - A run writes only within its own time range, whatever its purpose.
+//! - A run writes only the results of its own time range, whatever its purpose.
 //! - The version of a result follows the cluster's versions, and carries a mark that identifies its
 //!   query. It is ahead of the cluster's versions only as far as is needed to win over a replaced
 //!   value or a deletion.
@@ -489,7 +489,8 @@ impl Executor {
         now: i64,
     ) -> Result<(), Error> {
         let database = Some(self.query.target.0.clone());
-        let context = Context { database, now, allows_collisions: true, ..Context::default() };
+        let allows_collisions = !self.query.is_strict;
+        let context = Context { database, now, allows_collisions, ..Context::default() };
         // Run without tracking partial writes, because the write rule decides which rows are
         // written and makes it safe to repeat a run.
         let answer = self.computer.engine.through(source).run_plainly(

@@ -11,6 +11,7 @@
 //!   that window.
 //! - Only `Overwrite` replaces a result that was written after a backup of the source and before
 //!   that backup was restored.
+//! - No result is added beside an *old result*, which lies on an old boundary of the time zone.
 
 use quorate_protocol::{
     definition::Tally,
@@ -160,6 +161,24 @@ pub(super) fn decide_write(purpose: Purpose, facts: ResultFacts) -> WriteRuleVer
         }
         Some(stored) if stored.is_from_this_query => WriteRuleVerdict::Replace,
         Some(_) => WriteRuleVerdict::SkipForeign,
+    }
+}
+
+/// Decides about a value whose window has an old result. Returns `None` if that is no obstacle.
+/// `has_stored` says whether the window has a result on its present boundary too, and `can_remove`
+/// whether the old result is deleted before the value is written.
+pub(super) fn decide_beside_old_result(
+    purpose: Purpose,
+    has_stored: bool,
+    is_source_incomplete: bool,
+    can_remove: bool,
+) -> Option<WriteRuleVerdict> {
+    match (has_stored, is_source_incomplete) {
+        (true, _) if purpose != Purpose::Overwrite => None,
+        (_, true) => Some(WriteRuleVerdict::SkipIncomplete),
+        (true, false) => None,
+        (false, false) if can_remove => Some(WriteRuleVerdict::Replace),
+        (false, false) => Some(WriteRuleVerdict::SkipForeign),
     }
 }
 

@@ -18,14 +18,18 @@ use quorate_protocol::{
     id::{DeletionId, Version},
     map::ClusterMap,
     message::TagMatch,
-    point::{Value, key::SeriesName},
+    point::{Value, ValueRef, key::SeriesName},
 };
 
 use super::{
-    Finding, Place, Purpose, Query,
+    Finding, OldResult, Place, Purpose, Query,
+    boundaries::{NearbyValues, is_shifted},
     losses::{SeriesLosses, WindowLosses},
     mode::ComputeMode,
-    rule::{ResultFacts, StoredValue, WriteRuleVerdict, decide_write, is_same_value},
+    rule::{
+        ResultFacts, StoredValue, WriteRuleVerdict, decide_beside_old_result, decide_write,
+        is_same_value,
+    },
     signed,
 };
 use crate::{error::Error, source};
@@ -48,12 +52,25 @@ pub(super) type ResultCells = BTreeMap<(i64, Bytes), ResultCell>;
 pub(super) struct ResultCell {
     value: Value,
     stored: Option<(Version, StoredValue)>,
+    /// It is rarely set, and boxed to keep the cell small.
+    nearby: Option<Box<NearbyValues>>,
 }
 
 impl ResultCell {
     pub(super) const fn new(value: Value) -> Self {
-        Self { value, stored: None }
+        Self { value, stored: None, nearby: None }
     }
+}
+
+/// What the write rule has decided about one computed value.
+struct CellDecision<'a> {
+    field: &'a Bytes,
+    value: &'a Value,
+    /// The time at which the value is written, if it is.
+    time: i64,
+    /// The version of the value that is stored there.
+    stored: Version,
+    verdict: WriteRuleVerdict,
 }
 
 /// The results that are to be written.
@@ -254,11 +271,15 @@ impl TargetComparison<'_> {
         let tag =
             narrowest_tag(all).filter(|tag| fits(&mut tag.values.iter(), MAX_REQUEST_KEY_BYTES));
         let names_fields = fits(&mut fields.iter(), MAX_REQUEST_KEY_BYTES / 2);
+        let mut times = self.windows_of(cells.map(|(time, _)| *time));
+        if self.query.may_have_old_results() {
+            times.start = self.query.with_adjacent_windows(&times).start;
+        }
         let read = quorate_client::Query {
             measurement,
             tags: tag.filter(|_| self.is_repeatable).into_iter().collect(),
             fields: fields.into_iter().filter(|_| names_fields).collect(),
-            ..scan(&self.query.target, self.windows_of(cells.map(|(time, _)| *time)))
+            ..scan(&self.query.target, times)
         };
 
         let mut answer = self.client.query_versions(read).await?;
@@ -282,19 +303,57 @@ impl TargetComparison<'_> {
 
                 let Some(cells) = &mut cells else { continue };
                 for column in &rows.columns {
-                    if let Some(value) = column.get(row)
-                        && let Some(cell) = cells.get_mut(&(time, column.name.clone()))
-                    {
+                    let Some(value) = column.get(row) else { continue };
+                    if let Some(cell) = cells.get_mut(&(time, column.name.clone())) {
                         cell.stored = Some((
                             version,
                             self.stored(time, version, is_same_value(&cell.value, value)),
                         ));
+                    } else if self.query.may_have_old_results() {
+                        self.note_nearby(cells, &column.name, time, version, value);
                     }
                 }
             }
         }
 
         Ok(windows)
+    }
+
+    /// Records a stored value in the cells of the windows for which it may be an old result.
+    fn note_nearby(
+        &self,
+        cells: &mut ResultCells,
+        field: &Bytes,
+        time: i64,
+        version: Version,
+        value: ValueRef<'_>,
+    ) {
+        let window = self.query.result_window(time);
+        let is_foreign = !self.query.has_marked(version);
+        // In a query that reads its own target, a value of another writer is a source point.
+        if time == window.start || (is_foreign && self.reads_itself) {
+            return;
+        }
+
+        let old = is_shifted(time, window.start).then(|| OldResult {
+            time,
+            value: value.to_value(),
+            version,
+        });
+        if let Some(cell) = cells.get_mut(&(window.start, field.clone())) {
+            let nearby = cell.nearby.get_or_insert_default();
+            nearby.foreign_count += usize::from(is_foreign);
+            nearby.own.extend(old.clone());
+        }
+
+        // The old window has reached into the next window if it began later, and otherwise into the
+        // previous one.
+        let Some(old) = old.filter(|_| self.mode.is_audit()) else { return };
+        let adjacent =
+            if time > window.start { window.end } else { self.query.schedule.window(time).start };
+        if let Some(cell) = cells.get_mut(&(adjacent, field.clone())) {
+            cell.nearby.get_or_insert_default().overlapping.push(old);
+        }
     }
 
     /// Whether this query wrote the value, and not an earlier query with the same text.
@@ -329,6 +388,101 @@ impl TargetComparison<'_> {
         self.executed.as_ref().is_some_and(|versions| versions.contains(&version))
     }
 
+    /// Applies the write rule to one computed value. For an audit, it also returns the finding.
+    fn decide<'c>(
+        &self,
+        key: &Bytes,
+        time: i64,
+        field: &'c Bytes,
+        cell: &'c ResultCell,
+        losses: &SeriesLosses<'_>,
+        windows: &BTreeMap<i64, Version>,
+    ) -> (CellDecision<'c>, Option<Finding>) {
+        let schedule = &self.query.schedule;
+        let window = schedule.window(time);
+        let nearby = cell.nearby.as_deref();
+        let old_results = nearby.into_iter().flat_map(|nearby| nearby.old_results(self.query));
+        let old_results: Vec<_> = old_results.collect();
+
+        // An old result of a window that was still open would stay partial for ever. So it takes
+        // the place of the stored value, and gets the computed one at its own time.
+        let newest = old_results.iter().max_by_key(|old| old.version);
+        let continued = newest.filter(|old| {
+            cell.stored.is_none()
+                && self.purpose != Purpose::Overwrite
+                && old.is_unfinished(&window)
+        });
+        let stored = cell.stored.or_else(|| {
+            let old = continued?;
+            let is_equal = is_same_value(&cell.value, old.value.as_ref());
+            Some((old.version, self.stored(time, old.version, is_equal)))
+        });
+        let version = stored.map(|(version, _)| version);
+
+        // A forecast counts as finished when its window has ended.
+        let forecast = version.filter(|_| schedule.has_forecasts() && time < self.open);
+        let earlier = windows.get(&window.start).copied().or(forecast);
+        let version = version.unwrap_or_default();
+        let facts = ResultFacts {
+            time,
+            stored: stored.map(|(_, value)| value),
+            is_source_incomplete: losses.is_incomplete(&window, field, version),
+            may_be_deleted: !self.mode.is_import() && losses.is_deleted(&window, time, field),
+            window_written_by_this_run: earlier.map(|version| self.may_have_written(version)),
+        };
+
+        let mut verdict = decide_write(self.purpose, facts);
+        // Rewrite an adopted result even if it is equal, so that the query may update it for late
+        // points.
+        if verdict == WriteRuleVerdict::Keep && self.adopts_version(version) {
+            verdict = WriteRuleVerdict::Replace;
+        }
+
+        let has_lost_points = |old: &OldResult| {
+            losses.is_incomplete(&self.query.result_window(old.time), field, old.version)
+                || self.history.is_rolled_back(old.version)
+        };
+        // An overwrite deletes the old results that its audit names, and so meets none of them when
+        // it writes. The field must be able to hold the value that replaces them.
+        let mut removes_old_results = false;
+        if !old_results.is_empty() && continued.is_none() {
+            let is_incomplete = old_results.iter().any(|old| has_lost_points(old));
+            let kind = cell.value.field_type();
+            removes_old_results = self.mode.is_audit()
+                && !is_incomplete
+                && old_results.iter().all(|old| old.value.field_type() == kind);
+            verdict = decide_beside_old_result(
+                self.purpose,
+                stored.is_some(),
+                is_incomplete,
+                removes_old_results,
+            )
+            .unwrap_or(verdict);
+        }
+
+        let finding = self.mode.is_audit().then(|| {
+            let overlapping = nearby.into_iter().flat_map(|nearby| &nearby.overlapping);
+            let overlapping = overlapping.filter(|old| {
+                !has_lost_points(old) && !losses.is_incomplete(&window, field, old.version)
+            });
+            let is_own = if stored.is_some() { self.is_own(version) } else { newest.is_none() };
+            Finding {
+                series: key.clone(),
+                field: field.clone(),
+                time,
+                value: cell.value.clone(),
+                is_overwritten: verdict.writes(),
+                follows_late_points: is_own && decide_write(Purpose::Again, facts).writes(),
+                old_results: old_results.iter().copied().cloned().collect(),
+                removes_old_results,
+                overlapping: overlapping.cloned().collect(),
+            }
+        });
+
+        let time = continued.map_or(time, |old| old.time);
+        (CellDecision { field, value: &cell.value, time, stored: version, verdict }, finding)
+    }
+
     /// Applies the write rule to the values of one series, and adds those to write to `selected`.
     /// `windows` is the map that `read_target` has returned.
     fn select_in(
@@ -339,58 +493,20 @@ impl TargetComparison<'_> {
         selected: &mut ResultsToWrite,
     ) -> Result<(), Error> {
         let (key, name, cells) = series;
-        let schedule = &self.query.schedule;
 
-        let decided: Vec<_> = cells
-            .iter()
-            .map(|((time, field), cell)| {
-                let window = schedule.window(*time);
-                let stored = cell.stored.map(|(version, _)| version);
-                // A forecast counts as finished when its window has ended.
-                let forecast = stored.filter(|_| schedule.has_forecasts() && *time < self.open);
-                let earlier = windows.get(&window.start).copied().or(forecast);
-                let facts = ResultFacts {
-                    time: *time,
-                    stored: cell.stored.map(|(_, value)| value),
-                    is_source_incomplete: losses.is_incomplete(
-                        &window,
-                        field,
-                        stored.unwrap_or_default(),
-                    ),
-                    may_be_deleted: !self.mode.is_import()
-                        && losses.is_deleted(&window, *time, field),
-                    window_written_by_this_run: earlier
-                        .map(|version| self.may_have_written(version)),
-                };
-                (*time, field, cell, facts)
-            })
-            .collect();
+        let mut decided = Vec::with_capacity(cells.len());
+        for ((time, field), cell) in cells {
+            let (decision, finding) = self.decide(key, *time, field, cell, losses, windows);
+            decided.push(decision);
+            selected.findings.extend(finding);
+        }
+        decided.sort_by_key(|decision| decision.time);
 
-        for row in decided.chunk_by(|one, other| one.0 == other.0) {
-            let time = row[0].0;
+        for row in decided.chunk_by(|one, other| one.time == other.time) {
+            let time = row[0].time;
             let mut values = Vec::new();
             let mut written = Tally::default();
-            for &(_, field, cell, facts) in row {
-                let mut verdict = decide_write(self.purpose, facts);
-                let stored = cell.stored.map(|(version, _)| version).unwrap_or_default();
-                // Rewrite an adopted result even if it is equal, so that the query may update it
-                // for late points.
-                if verdict == WriteRuleVerdict::Keep && self.adopts_version(stored) {
-                    verdict = WriteRuleVerdict::Replace;
-                }
-
-                if self.mode.is_audit() {
-                    selected.findings.push(Finding {
-                        series: key.clone(),
-                        field: field.clone(),
-                        time,
-                        value: cell.value.clone(),
-                        is_overwritten: verdict.writes(),
-                        follows_late_points: decide_write(Purpose::Again, facts).writes()
-                            && (cell.stored.is_none() || self.is_own(stored)),
-                    });
-                }
-
+            for &CellDecision { field, value, stored, verdict, .. } in row {
                 // No node would accept a version that is high enough to replace this value.
                 if verdict == WriteRuleVerdict::Replace && stored > self.latest {
                     selected.is_blocked = true;
@@ -402,7 +518,7 @@ impl TargetComparison<'_> {
                     if !self.mode.is_import() || self.adopts_version(stored) {
                         selected.replaced = selected.replaced.max(stored);
                     }
-                    values.push((field, cell.value.clone()));
+                    values.push((field, value.clone()));
                 }
             }
 

@@ -120,7 +120,8 @@ pub(super) async fn run(client: &Client, args: &BackfillArgs) -> Result<(), Fail
         add_results(&mut json, &advice.results);
         out.json(&json)?;
     } else {
-        let deleted = if args.prune { format!(", {pruned} deleted") } else { String::new() };
+        let deletes = args.prune || pruned > 0;
+        let deleted = if deletes { format!(", {pruned} deleted") } else { String::new() };
         let counts = tally.map(|tally| {
             format!(": {} added, {} replaced{deleted}", results(tally.added), tally.replaced)
         });
@@ -135,7 +136,8 @@ pub(super) async fn run(client: &Client, args: &BackfillArgs) -> Result<(), Fail
     }
     out.flush()?;
 
-    args.explain_skipped(tally);
+    let may_be_old = Query::parse(&query.text).is_ok_and(|query| query.may_have_old_results());
+    args.explain_skipped(tally, may_be_old);
     for conversion in advice.conversions.iter().map(conversion_command) {
         tell(&format!(
             "another query stores nothing until its results are converted: {conversion}"
@@ -214,16 +216,23 @@ impl BackfillArgs {
         Ok(covering.map_or(from..end, |backfill| backfill.from..backfill.to))
     }
 
-    /// Says what was left out, and how to get it.
-    fn explain_skipped(&self, tally: Option<Tally>) {
+    /// Says what was left out, and how to get it. `may_be_old` says whether the query may have
+    /// results from other rules of its time zone.
+    fn explain_skipped(&self, tally: Option<Tally>, may_be_old: bool) {
         let Some(Tally { incomplete, deleted, foreign, unrepeatable, .. }) = tally else {
             return tell("warning: no node has reported which results the backfill has skipped");
         };
 
+        let of_foreign = if may_be_old {
+            "that would replace a value that this query has not written, or a result from other \
+             rules of its time zone"
+        } else {
+            "that would replace a value that this query has not written"
+        };
         for (count, why) in [
             (incomplete, "whose source has lost points, by a deletion, its retention or a restore"),
             (deleted, "in time ranges in which results were deleted"),
-            (foreign, "that would replace a value that this query has not written"),
+            (foreign, of_foreign),
             (
                 unrepeatable,
                 "in windows that already have results, because this query cannot be computed \
@@ -235,7 +244,9 @@ impl BackfillArgs {
             }
         }
 
-        if incomplete + deleted + foreign > 0 {
+        if self.overwrite && incomplete > 0 {
+            tell("their windows keep the results from other rules of the time zone");
+        } else if !self.overwrite && incomplete + deleted + foreign > 0 {
             let flags = format!("--overwrite --from T --to T{}", connection());
             let arguments = shell::arguments(&[&self.database, &self.name], &flags);
             tell(&format!(
@@ -423,7 +434,8 @@ async fn overwrite(
     let planned = percentage.finish_step(run.survey_backfill().await)?;
     explain_spared(&planned);
     let Tally { added, replaced, .. } = planned.outcome.tally;
-    let deleted = if args.prune { format!(", delete {}", planned.pruned) } else { String::new() };
+    let deletes = args.prune || planned.pruned > 0;
+    let deleted = if deletes { format!(", delete {}", planned.pruned) } else { String::new() };
     tell(&format!(
         "this would replace {}{deleted} and add {added}, from the points that the source has now",
         results(replaced)

@@ -132,6 +132,11 @@ async fn apply(client: &Client, args: &AlterPolicyArgs, changes: Vec<Change>) ->
         typed.check(Some(old))?;
     }
 
+    // A refusal must come before the question, and before any of the changes.
+    for change in &changes {
+        client.admin().check_retention(change).await?;
+    }
+
     let work = async {
         // This comes first, so that its refusal leaves the policy as it was. So does the refusal of
         // the retention.
@@ -149,8 +154,6 @@ async fn apply(client: &Client, args: &AlterPolicyArgs, changes: Vec<Change>) ->
     };
 
     let Some(duration) = shorter else { return work.await };
-    let checked = quorate_influxql::check_retention_for_queries(client, old, duration).await;
-    checked.map_err(quorate_client::Error::from)?;
 
     // This machine's clock may be wrong, and the deletion that the message names cannot be undone.
     let trusted_ns = client.admin().trusted_time(ANSWER_TIMEOUT).await;

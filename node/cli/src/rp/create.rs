@@ -48,14 +48,11 @@ pub(super) async fn run(args: CreatePolicyArgs, env: Env) -> Result<(), Fail> {
     };
     let database = args.database.clone();
     let default = args.default;
-    let create = Change::CreatePolicy { database, policy: policy.clone(), default };
+    let create = Change::CreatePolicy { database, policy, default };
     let created = args.connect.with(&env, async |client| {
         let map = map_with(client, &args.database).await?;
         let database = connect::database(&map, &args.database)?;
         args.retention.check(database.policy_named(Some(&args.name)))?;
-        quorate_influxql::check_new_policy_for_queries(client, &args.database, &policy, default)
-            .await
-            .map_err(quorate_client::Error::from)?;
 
         let warnings = if default {
             LeftBehindWarnings::of_default(client, database, &args.name).await

@@ -132,10 +132,12 @@ impl ContinuousRunSource {
         let ignores_drops =
             *purpose == Purpose::Retry && (only.is_some() || query.measurement.is_some());
         let now = computer.times()?.now;
+        // An audit also judges the old results of the adjacent windows.
+        let is_wide = computer.mode.is_audit() && query.may_have_old_results();
         let scope = RunScope {
             purpose: *purpose,
             ignores_drops,
-            times: kept.clone(),
+            times: if is_wide { query.with_adjacent_windows(kept) } else { kept.clone() },
             begun: self.first_map.index,
             present: executor.present(now),
         };
@@ -149,13 +151,15 @@ impl ContinuousRunSource {
             other => other,
         };
 
-        // Even an on-time run must read the stored values in two cases. An earlier result may have
-        // a version ahead of the clocks, and would win over this write. Or the query was restored,
-        // and a stored result may hold points that the source lacks.
+        // Even an on-time run must read the stored values in three cases. An earlier result may
+        // have a version ahead of the clocks, and would win over this write. Or the query was
+        // restored, and a stored result may hold points that the source lacks. Or a window may have
+        // a result on an old boundary.
         let present = computer.version_at(now);
         let may_lose = now < executor.skew_risk_until || signed(present.0) > now;
         let must_compare = (may_lose && query.schedule.overlaps_earlier_runs())
-            || (kept.start < executor.defined && history.restores().next().is_some());
+            || (kept.start < executor.defined && history.restores().next().is_some())
+            || query.may_have_old_results();
 
         let spoilt = self.spoilt_windows(&map)?;
         let is_whole = |time: i64| !spoilt.iter().any(|windows| windows.contains(&time));
@@ -353,8 +357,11 @@ impl Source for ContinuousRunSource {
         // other source measurements, so that an error in one of them does not fail the backfill.
         let filter =
             executor.computer.mode.filter().filter(|_| executor.query.measurement.is_none());
+        // A measurement that is computed alone could replace the rows of another one unnoticed.
+        let needs_all = executor.query.is_strict && executor.query.merges_measurements();
+        let only = only.as_ref().filter(|_| !needs_all);
         filter.is_none_or(|filter| filter.has_measurement(measurement))
-            && only.as_ref().is_none_or(|only| *only == String::from_utf8_lossy(measurement))
+            && only.is_none_or(|only| *only == String::from_utf8_lossy(measurement))
     }
 
     fn skip_failed(&self, measurement: &[u8], error: Error) -> Result<(), Error> {
