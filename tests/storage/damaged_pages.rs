@@ -107,7 +107,8 @@ async fn write(cluster: &Processes, database: &str, lines: &str, timeout: &str) 
     let file = cluster.root().join("lines.lp");
     fs::write(&file, lines).unwrap();
     let file = file.to_str().unwrap();
-    run(cluster, &["write", database, file, "--precision", "s", "--timeout", timeout]).await
+    let words = ["write", database, file, "--precision", "s", "--timeout", timeout, "--retry", "0"];
+    run(cluster, &words).await
 }
 
 async fn answers(cluster: &Processes, database: &str) -> Vec<Option<String>> {
