@@ -2,16 +2,23 @@
 
 use std::{
     fs,
+    io::Write,
     pin::pin,
     sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
-use quorate_client::Query;
+use quorate_client::{Query, write::LineOptions};
 use quorate_loader::{
     CsvOptions, Error, Event, Format, Interrupter, LoadOptions, Loader, Precision, Source,
 };
-use quorate_tests::harness::{cluster::Cluster, limit::real, net::Link};
+use quorate_protocol::id::NodeId;
+use quorate_tests::harness::{
+    cluster::Cluster,
+    limit::real,
+    net::Link,
+    observe::{create_database, export, wait_until},
+};
 use tokio::time::timeout;
 
 /// The cluster lives in real time, because the loader reads on threads that a paused clock would
@@ -146,6 +153,37 @@ fn a_column_that_may_be_a_tag_stops_the_load_while_the_tags_cannot_be_read() {
         let failure = Loader::open(rows, &options).unwrap().load(&client).await.unwrap_err();
         let text = failure.cause.to_string();
         assert!(text.starts_with(r#"the column "floor" may be a tag"#), "{text}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_stream_goes_on_writing_to_the_shards_that_are_up() {
+    real(async {
+        let mut cluster = Cluster::real(3).await;
+        let client = cluster.client().await;
+        create_database(&client, "metrics", 1).await;
+        let readings =
+            |time: u32| -> String { (0..30).map(|id| format!("m,id={id} v=1 {time}\n")).collect() };
+        client.write_lines("metrics", readings(0), &LineOptions::default()).await.unwrap();
+        let points = async |node| export(&client, "metrics", node).await.unwrap().lines().count();
+        let share = points(Some(NodeId(1))).await;
+        assert!(share > 0 && points(Some(NodeId(3))).await > 0);
+
+        cluster.stop(NodeId(3)).await;
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        let options = LoadOptions::new("metrics").precision(Precision::Nanoseconds).batch(30);
+        let loader = Loader::open(Source::reader("pipe", reader), &options).unwrap();
+        let clone = client.clone();
+        let load = tokio::spawn(async move { loader.load(&clone).await });
+
+        writer.write_all((1..=40).map(readings).collect::<String>().as_bytes()).unwrap();
+        wait_until("the readings", async || points(Some(NodeId(1))).await == 41 * share).await;
+
+        cluster.restart(NodeId(3)).await;
+        drop(writer);
+        assert_eq!(load.await.unwrap().unwrap().tally.points, 40 * 30);
+        assert_eq!(points(None).await, 41 * 30);
         cluster.finish().await;
     });
 }

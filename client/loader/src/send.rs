@@ -45,6 +45,12 @@ const INTERRUPTED_TIMEOUT: Duration = Duration::from_millis(250);
 /// flight.
 const MAX_UNCOUNTED_FACTOR: u64 = 4;
 
+/// While batches are parked, the memory of the uncounted batches is limited instead of their number.
+const MAX_PARKED_BYTES: usize = 64 << 20;
+/// The memory of a batch is about this multiple of its text, and that of its task.
+const TEXT_MEMORY_FACTOR: usize = 3;
+const TASK_BYTES: usize = 8 << 10;
+
 /// A batch that has its answer. Its rows have been freed.
 struct AnsweredBatch {
     number: u64,
@@ -86,6 +92,8 @@ pub(crate) struct LoadSender {
     batches_begun: u64,
     /// Number of batches that have been counted, which are always the first batches.
     batches_counted: u64,
+    /// The estimated memory of the batches that have begun, and have not been counted.
+    uncounted_bytes: usize,
     /// Answered batches that wait for an earlier batch to be counted.
     answered_out_of_order: BTreeMap<u64, AnsweredBatch>,
 }
@@ -129,6 +137,7 @@ impl LoadSender {
             tasks: JoinSet::new(),
             batches_begun: 0,
             batches_counted: 0,
+            uncounted_bytes: 0,
             answered_out_of_order: BTreeMap::new(),
         }
     }
@@ -177,18 +186,29 @@ impl LoadSender {
         self.checkpointer.as_mut().map_or(Ok(()), LoadCheckpointer::finish)
     }
 
-    fn is_full(&self) -> bool {
+    /// Whether no further batch may begin, while `parked` of them wait for replicas that are down.
+    fn is_full(&self, parked: usize) -> bool {
         let limit = self.in_flight.limit(self.batch_size.get());
-        self.tasks.len() >= limit
-            || self.batches_begun - self.batches_counted >= limit as u64 * MAX_UNCOUNTED_FACTOR
+        let has_too_many_uncounted = match parked {
+            0 => self.batches_begun - self.batches_counted >= limit as u64 * MAX_UNCOUNTED_FACTOR,
+            _ => self.uncounted_bytes >= MAX_PARKED_BYTES,
+        };
+        has_too_many_uncounted || self.tasks.len().saturating_sub(parked) >= limit
     }
 
     /// Waits until another batch may be in flight, and sends it. If this is cancelled, the batch
     /// was not sent.
     pub(crate) async fn send(&mut self, parsed: ParsedBatch) -> Result<(), Error> {
-        while self.is_full() {
-            let answered = self.tasks.join_next().await;
-            self.answered(answered)?;
+        let mut parked = self.retry.outage.parked.subscribe();
+        loop {
+            let count = *parked.borrow_and_update();
+            if !self.is_full(count) {
+                break;
+            }
+            tokio::select! {
+                answered = self.tasks.join_next() => self.answered(answered)?,
+                _ = parked.changed() => {}
+            }
         }
 
         let due = self.limiter.due(Instant::now());
@@ -206,6 +226,7 @@ impl LoadSender {
 
         let number = self.batches_begun;
         self.batches_begun += 1;
+        self.uncounted_bytes += memory(&parsed);
         let Some(client) = self.client.clone().filter(|_| !parsed.batch.is_empty()) else {
             return self.answered(Some(Ok(AnsweredBatch { number, parsed, outcome: None })));
         };
@@ -218,7 +239,7 @@ impl LoadSender {
         if !parsed.is_line_protocol() {
             Arc::make_mut(&mut options).convert_integers = false;
         }
-        if self.retry.stop.is_cancelled() {
+        if self.retry.stop.is_cancelled() && self.retry.outage.is_running() {
             Arc::make_mut(&mut options).timeout = self.options.timeout.min(INTERRUPTED_TIMEOUT);
         }
 
@@ -275,6 +296,7 @@ impl LoadSender {
                 break;
             }
             self.batches_counted += 1;
+            self.uncounted_bytes -= memory(&next.parsed);
             self.count(next)?;
         }
 
@@ -334,6 +356,12 @@ impl LoadSender {
         }
         Ok(())
     }
+}
+
+/// Estimates the memory of a batch that has begun, in bytes.
+fn memory(parsed: &ParsedBatch) -> usize {
+    let text: usize = parsed.chunks.iter().map(|chunk| chunk.text.len()).sum();
+    TEXT_MEMORY_FACTOR * text + TASK_BYTES
 }
 
 /// Returns the maximum number of lines in a batch at this rate. It is the size of one burst, but no

@@ -92,7 +92,7 @@ may use a state file.
 Failed batches: if nodes are down, the load sends its batches again until it has made no progress for
 --retry. With --state it then stops, and the same command continues there. Without --state, or with
 --retry 0, it skips the batches that fail, and --rejects keeps their lines. By default a pipe is retried for
-as long as it is open. Up to 64 MiB of its lines wait meanwhile, and keep the times of their arrival.";
+as long as it is open. Its lines wait in up to 128 MiB of memory, and keep the times of their arrival.";
 
 /// Write line protocol or CSV from a file or standard input
 #[derive(Args, Debug)]
@@ -248,18 +248,21 @@ pub(crate) async fn run(args: WriteArgs, env: Env) -> Result<(), Fail> {
         args.connect.open_for_write(&env, &args.database).await?.0
     };
 
-    let signals = StopSignals::new()
+    let mut signals = StopSignals::new()
         .map_err(|error| Fail::failed(format!("cannot watch for signals: {error}")))?;
     let bar = console.start_bar(loader.size(), loader.position());
     if args.connect.json {
         bar.set_draw_target(ProgressDrawTarget::hidden());
     }
-    let mut ended = load(loader, &client, signals).await;
+    let mut ended = load(loader, &client, &mut signals).await;
     bar.finish_and_clear();
 
     // Closing waits for the copies beyond the consistency level, so its time belongs to the load.
     let closing = Instant::now();
-    client.close().await;
+    tokio::select! {
+        _ = client.close() => {}
+        () = signals.next() => {}
+    }
     let report = ended.as_mut().unwrap_or_else(|error| &mut error.report);
     report.seconds += closing.elapsed().as_secs_f64();
 
@@ -271,7 +274,7 @@ pub(crate) async fn run(args: WriteArgs, env: Env) -> Result<(), Fail> {
 async fn load(
     loader: Loader,
     client: &Client,
-    mut signals: StopSignals,
+    signals: &mut StopSignals,
 ) -> Result<Report, LoadError> {
     let interrupter = loader.interrupter();
     let mut load = std::pin::pin!(loader.load(client));

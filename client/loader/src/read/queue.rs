@@ -20,7 +20,8 @@ use crate::{
     options::now,
 };
 
-/// The bytes that may wait for the parser, usually and while the cluster takes no points.
+/// The bytes that may wait for the parser, usually and from the first outage on. The
+/// backlog of an outage takes a while to drain, and the input must still be read meanwhile.
 const USUAL_BYTES: usize = 1 << 20;
 const OUTAGE_BYTES: usize = 64 << 20;
 /// The memory of a block in addition to its text.
@@ -46,7 +47,7 @@ struct QueueState {
     blocks: VecDeque<InputBlock>,
     /// The memory of `blocks`.
     bytes: usize,
-    is_in_outage: bool,
+    has_met_outage: bool,
     /// Whether no further block is added.
     has_ended: bool,
     /// The error that follows the last block.
@@ -55,7 +56,7 @@ struct QueueState {
 
 impl QueueState {
     const fn is_full(&self) -> bool {
-        self.bytes >= if self.is_in_outage { OUTAGE_BYTES } else { USUAL_BYTES }
+        self.bytes >= if self.has_met_outage { OUTAGE_BYTES } else { USUAL_BYTES }
     }
 }
 
@@ -75,9 +76,14 @@ impl ReadingControl {
         !self.0.state.locked().has_ended
     }
 
-    /// Lets more blocks wait for as long as the cluster takes no points.
-    pub(crate) fn set_outage(&self, is_in_outage: bool) {
-        self.0.state.locked().is_in_outage = is_in_outage;
+    /// Whether an outage may have left a backlog of lines.
+    pub(crate) fn has_met_outage(&self) -> bool {
+        self.0.state.locked().has_met_outage
+    }
+
+    /// Lets more blocks wait from now on.
+    pub(crate) fn note_outage(&self) {
+        self.0.state.locked().has_met_outage = true;
         self.0.changed.notify_all();
     }
 

@@ -1,12 +1,13 @@
-//! Times an *outage*, in which batches fail temporarily and none makes progress.
+//! Times an *outage*, in which batches fail temporarily and none of them makes progress.
 //!
 //! Invariant: all batches of a load share one clock. So an outage delays the load by the retry
-//! limit once, however many batches fail in it.
+//! limit once, however many batches fail in it, and whatever other shards store meanwhile.
 
-use std::{sync::Mutex, time::Duration};
+use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
 use quorate_memory::MutexExt;
-use tokio::time::Instant;
+use quorate_protocol::id::ShardId;
+use tokio::{sync::watch, time::Instant};
 
 use crate::{options::LoadOptions, read::ReadingControl};
 
@@ -19,6 +20,8 @@ struct Outage {
     /// The time from which the limit counts.
     since: Instant,
     reported_at: Option<Instant>,
+    /// The shards that have failed. It is empty if rows have failed before they had a shard.
+    shards: BTreeSet<ShardId>,
 }
 
 /// What follows from a temporary failure.
@@ -36,11 +39,28 @@ pub(crate) struct OutageClock {
     /// The input, if it is a stream, whose lines cannot be read again.
     stream: Option<ReadingControl>,
     outage: Mutex<Option<Outage>>,
+    /// The number of a stream's batches that wait for replicas which are down. They cost the nodes
+    /// nothing, so they do not count as in flight.
+    pub(super) parked: watch::Sender<usize>,
+}
+
+/// Counts a batch as parked until it is dropped.
+pub(super) struct ParkedBatch<'a>(&'a watch::Sender<usize>);
+
+impl Drop for ParkedBatch<'_> {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
+    }
 }
 
 impl OutageClock {
-    pub(super) const fn new(options: &LoadOptions, stream: Option<ReadingControl>) -> Self {
-        Self { limit: options.retry, stream, outage: Mutex::new(None) }
+    pub(super) fn new(options: &LoadOptions, stream: Option<ReadingControl>) -> Self {
+        Self {
+            limit: options.retry,
+            stream,
+            outage: Mutex::new(None),
+            parked: watch::Sender::new(0),
+        }
     }
 
     /// Whether failed batches are sent again at all.
@@ -48,23 +68,44 @@ impl OutageClock {
         self.limit != Some(Duration::ZERO)
     }
 
-    /// The stream that is read ahead because of an outage, if there is one.
+    /// The stream, if an outage may have left it with a backlog.
     pub(crate) fn waiting_stream(&self) -> Option<&ReadingControl> {
-        self.stream.as_ref().filter(|_| self.outage.locked().is_some())
+        self.stream.as_ref().filter(|stream| stream.has_met_outage())
     }
 
-    /// Ends the outage.
+    pub(super) fn is_running(&self) -> bool {
+        self.outage.locked().is_some()
+    }
+
+    /// Parks a batch, if the input is a stream. A file loses nothing by waiting.
+    pub(super) fn park(&self) -> Option<ParkedBatch<'_>> {
+        self.stream.as_ref()?;
+        self.parked.send_modify(|count| *count += 1);
+        Some(ParkedBatch(&self.parked))
+    }
+
+    /// Ends the outage, because the cluster has created what batches were waiting for.
     pub(super) fn progressed(&self) {
-        let mut outage = self.outage.locked();
-        if let (Some(_), Some(stream)) = (outage.take(), &self.stream) {
-            stream.set_outage(false);
-        }
+        *self.outage.locked() = None;
     }
 
-    /// Records a temporary failure.
-    pub(super) fn failed(&self, now: Instant) -> RetryOutlook {
+    /// Records that these shards have stored rows. That ends the outage if one of them had failed.
+    pub(super) fn stored(&self, mut shards: impl Iterator<Item = ShardId>) {
+        self.outage.locked().take_if(|outage| {
+            shards.any(|shard| outage.shards.is_empty() || outage.shards.contains(&shard))
+        });
+    }
+
+    /// Records a temporary failure in these shards.
+    pub(super) fn failed(
+        &self,
+        now: Instant,
+        shards: impl IntoIterator<Item = ShardId>,
+    ) -> RetryOutlook {
         let mut outage = self.outage.locked();
-        let outage = outage.get_or_insert(Outage { since: now, reported_at: None });
+        let outage =
+            outage.get_or_insert(Outage { since: now, reported_at: None, shards: BTreeSet::new() });
+        outage.shards.extend(shards);
 
         let is_report_due = outage.reported_at.is_none_or(|at| now - at >= REPORT_INTERVAL);
         if is_report_due {
@@ -72,7 +113,7 @@ impl OutageClock {
         }
 
         if let Some(stream) = &self.stream {
-            stream.set_outage(true);
+            stream.note_outage();
             if self.limit.is_none() && stream.is_open() {
                 outage.since = now;
                 return RetryOutlook { time_left: Duration::MAX, is_report_due };
@@ -88,17 +129,20 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
+    const DOWN: ShardId = ShardId(1);
+    const UP: ShardId = ShardId(2);
 
     #[test]
     fn the_minute_counts_for_the_whole_load_and_begins_anew_after_progress() {
         let clock = OutageClock::new(&LoadOptions::new("db"), None);
         let start = Instant::now();
-        assert_eq!(clock.failed(start).time_left, 60 * SECOND);
-        assert_eq!(clock.failed(start + 45 * SECOND).time_left, 15 * SECOND);
-        assert_eq!(clock.failed(start + 61 * SECOND).time_left, Duration::ZERO);
+        assert_eq!(clock.failed(start, [DOWN]).time_left, 60 * SECOND);
+        clock.stored([UP].into_iter());
+        assert_eq!(clock.failed(start + 45 * SECOND, [DOWN]).time_left, 15 * SECOND);
+        assert_eq!(clock.failed(start + 61 * SECOND, [DOWN]).time_left, Duration::ZERO);
 
-        clock.progressed();
-        assert_eq!(clock.failed(start + 70 * SECOND).time_left, 60 * SECOND);
+        clock.stored([UP, DOWN].into_iter());
+        assert_eq!(clock.failed(start + 70 * SECOND, [DOWN]).time_left, 60 * SECOND);
     }
 
     #[test]
@@ -106,17 +150,17 @@ mod tests {
         let stream = ReadingControl::default();
         let clock = OutageClock::new(&LoadOptions::new("db"), Some(stream.clone()));
         let start = Instant::now();
-        assert_eq!(clock.failed(start).time_left, Duration::MAX);
-        assert_eq!(clock.failed(start + 3_600 * SECOND).time_left, Duration::MAX);
+        assert_eq!(clock.failed(start, [DOWN]).time_left, Duration::MAX);
+        assert_eq!(clock.failed(start + 3_600 * SECOND, [DOWN]).time_left, Duration::MAX);
 
         stream.cut_off();
-        assert_eq!(clock.failed(start + 3_610 * SECOND).time_left, 50 * SECOND);
+        assert_eq!(clock.failed(start + 3_610 * SECOND, [DOWN]).time_left, 50 * SECOND);
     }
 
     #[test]
     fn a_chosen_limit_holds_for_a_stream_too() {
         let options = LoadOptions::new("db").retry(5 * SECOND);
         let clock = OutageClock::new(&options, Some(ReadingControl::default()));
-        assert_eq!(clock.failed(Instant::now()).time_left, 5 * SECOND);
+        assert_eq!(clock.failed(Instant::now(), [DOWN]).time_left, 5 * SECOND);
     }
 }

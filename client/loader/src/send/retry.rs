@@ -14,7 +14,10 @@ use quorate_client::{
     transport::backoff::Backoff,
     write::Receipt,
 };
-use quorate_protocol::{batch::Batch, code::Class};
+use quorate_protocol::{
+    batch::Batch,
+    code::{Class, Code},
+};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -73,11 +76,14 @@ impl RetryPolicy {
         let mut result = client.write(database, batch, options).await;
 
         let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
-        let mut is_resent = false;
+        let mut parked = None;
         loop {
+            let receipt = result.as_ref().unwrap_or_else(|error| &error.receipt);
+            let reached = receipt.parts.iter().filter(|part| part.reached);
+            self.outage.stored(reached.map(|part| part.shard));
+
             let error = match result {
                 Ok(receipt) => {
-                    self.outage.progressed();
                     receipts.push(receipt);
                     return BatchSendOutcome { receipts, error: None };
                 }
@@ -91,11 +97,12 @@ impl RetryPolicy {
 
             // The certificate of a client that is locked out may be renewed meanwhile.
             let is_temporary = error.retryable() || error.blocked() == Some(Blocked::LockedOut);
-            // While one shard is down, the first attempt of every batch still writes to the others.
-            // That must not start the limit anew.
-            let ends_outage = wrote_some && (is_resent || !is_temporary);
-            if ends_outage || has_new_groups {
+            if has_new_groups {
                 self.outage.progressed();
+            }
+
+            if parked.is_none() && error.failed.iter().any(|rows| rows.code == Code::Unavailable) {
+                parked = self.outage.park();
             }
 
             // After progress, the rest is sent again at once.
@@ -108,7 +115,6 @@ impl RetryPolicy {
             }
 
             result = client.resend(database, batch, &error, options).await;
-            is_resent = true;
             // A stream may retry for days, and the other receipts count for nothing.
             if wrote_some {
                 receipts.push(*error.receipt);
@@ -119,7 +125,9 @@ impl RetryPolicy {
     /// Waits before the next attempt. Returns false if there is none, because the outage has lasted
     /// too long or the load is interrupted.
     async fn pause(&self, error: &WriteError, backoff: &mut Backoff) -> bool {
-        let RetryOutlook { time_left, is_report_due } = self.outage.failed(Instant::now());
+        let temporary = error.failed.iter().filter(|rows| rows.code.class() != Class::Never);
+        let shards = temporary.filter_map(|rows| rows.shard);
+        let RetryOutlook { time_left, is_report_due } = self.outage.failed(Instant::now(), shards);
         let pause = backoff.failed(&*self.env.entropy);
         if pause > time_left {
             return false;
