@@ -36,6 +36,7 @@ use crate::{
     store::{WriteDestination, quoted},
 };
 
+mod backlog;
 mod collectd;
 mod connections;
 mod datagrams;

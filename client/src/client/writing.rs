@@ -202,7 +202,7 @@ impl Client {
         write::converged(&self.core, receipt, timeout).await
     }
 
-    /// Waits until each owner that is up has answered for its copies of a write, or until `timeout`.
+    /// Waits until each owner that is up has answered for a write, or until `timeout`.
     ///
     /// # Cancel safety
     /// Cancel safe. Cancelling the call only ends the wait.

@@ -18,6 +18,8 @@ use super::{free, send};
 use crate::gateway::distance::gateway;
 
 const OUTAGE: Duration = Duration::from_secs(120);
+/// The number of points in a full batch of a listener.
+const BATCH: usize = 5_000;
 
 /// Starts a gateway that listens on `host`, and returns a function that sends it a datagram.
 async fn listener(client: &Client, host: &str) -> (Gateway, impl Fn(String)) {
@@ -68,7 +70,16 @@ fn points_for_a_shard_that_is_down_do_not_hold_back_the_others() {
         let share = points(&client, Some(NodeId(1))).await;
         assert!(share > 0 && points(&client, Some(NodeId(3))).await > 0);
 
+        let on_third = Query { node: Some(NodeId(3)), ..Query::all("metrics") };
+        let lines = export_query(&client, on_third).await.unwrap();
+        let (series, _) = lines.split_once(' ').unwrap();
+
+        // A whole batch is for the shard that is down.
         cluster.stop(NodeId(3)).await;
+        for first in (1..=BATCH).step_by(1_000) {
+            send((first..first + 1_000).map(|time| format!("{series} v=1 {time}0\n")).collect());
+        }
+        sleep(OUTAGE / 4).await;
         for time in 1..=2 {
             send(readings(time));
             sleep(OUTAGE / 4).await;
@@ -76,7 +87,7 @@ fn points_for_a_shard_that_is_down_do_not_hold_back_the_others() {
         assert_eq!(points(&client, Some(NodeId(1))).await, 3 * share);
 
         cluster.restart(NodeId(3)).await;
-        wait_until("all readings", async || points(&client, None).await == 90).await;
+        wait_until("all readings", async || points(&client, None).await == 90 + BATCH).await;
         cluster.finish().await;
     });
 }

@@ -1,27 +1,34 @@
 //! Parses the content of a listener's queue, and writes the points in batches.
 //!
-//! Invariants: one batch is written at a time, so the later of two equal points wins. A point that
-//! the cluster refuses affects no other point, although many senders share a batch. The senders
-//! never retry, so points that fail temporarily begin the next batch. Data that reaches a listener
-//! is either stored, or counted as lost and reported to the nodes, even if the kernel drops it or
-//! the gateway stops.
+//! Invariants: one new batch is written at a time, and a batch that is retried keeps a version from
+//! before the next one. So the later of two equal points wins. A point that the cluster refuses
+//! affects no other point, although many senders share a batch. The senders never retry, so points
+//! that fail temporarily are retried here, beside the new batches. Data that reaches a listener is
+//! either stored, or counted as lost and reported to the nodes, even if the kernel drops it or the
+//! gateway stops.
 
 use std::{
     collections::HashSet,
-    mem::replace,
+    mem::{replace, take},
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use futures_util::future::join;
 use hyper::StatusCode;
-use quorate_client::{Batch, Point, error::RowId};
+use quorate_client::{Batch, Point, error::RowId, write::Version};
+use quorate_memory::MutexExt;
 use quorate_protocol::{point::Value, shell};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::{
+    sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
+    time::{Instant, sleep, timeout_at},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     ListenerFormat,
+    backlog::{BacklogCapacity, BacklogPlace},
     losses::{ListenerLossKind, ListenerLosses},
     queue::{InputChunk, InputQueueReceiver, reserve},
 };
@@ -51,15 +58,44 @@ pub(super) struct ListenerDelivery {
     pub(super) losses: Arc<ListenerLosses>,
 }
 
+/// The points of a batch that may still succeed.
+struct FailedBatch {
+    pending: PendingBatch,
+    version: Version,
+    _place: BacklogPlace,
+}
+
+/// The points that are parsed, but neither stored nor counted as lost, with one of their senders.
+#[derive(Default)]
+struct UnwrittenPoints(Mutex<Option<(IpAddr, usize)>>);
+
+impl UnwrittenPoints {
+    fn add(&self, sender: IpAddr, points: usize) {
+        let mut unwritten = self.0.locked();
+        let earlier = unwritten.map_or(0, |(_, count)| count);
+        *unwritten = Some((sender, earlier + points));
+    }
+
+    fn remove(&self, points: usize) {
+        if let Some((_, count)) = &mut *self.0.locked() {
+            *count -= points;
+        }
+    }
+}
+
 impl ListenerDelivery {
     /// Runs until the sockets are closed and the queue is empty. Once `end` is cancelled, it counts
     /// the remaining points as lost.
     pub(super) async fn run(self, mut chunks: InputQueueReceiver, end: CancellationToken) {
         let working = async {
-            let mut unwritten = None;
-            end.run_until_cancelled(self.deliver(&mut chunks, &mut unwritten)).await;
+            let unwritten = UnwrittenPoints::default();
+            let (failed, backlog) = unbounded_channel();
+            let new = self.deliver(&mut chunks, failed, &unwritten);
+            end.run_until_cancelled(join(new, self.retry(backlog, &unwritten))).await;
+
             let why = "the cluster did not acknowledge the points within stop_timeout_ms";
-            if let Some((sender, points)) = unwritten {
+            let left = unwritten.0.locked().filter(|(_, points)| *points > 0);
+            if let Some((sender, points)) = left {
                 self.losses.count(ListenerLossKind::Busy, points as u64, sender, why);
             }
             while let Some(chunk) = chunks.receiver.recv().await {
@@ -78,42 +114,77 @@ impl ListenerDelivery {
         self.losses.log.report(Duration::ZERO).await;
     }
 
-    /// Collects the queued data into batches, and writes them. It keeps `unwritten` up to date with
-    /// a sender and the number of the points that are parsed, but neither stored nor counted as
-    /// lost, so that the caller can count them if this future is cancelled.
+    /// Collects the queued data into batches, and writes them. It hands the points that may still
+    /// succeed to `failed`.
     async fn deliver(
         &self,
         chunks: &mut InputQueueReceiver,
-        unwritten: &mut Option<(IpAddr, usize)>,
+        failed: UnboundedSender<FailedBatch>,
+        unwritten: &UnwrittenPoints,
     ) {
         // Each of Graphite's names may be a column in a measurement of its own.
         let max_columns = BatchLimits::within(&self.shared.memory_budget).points;
-        let mut pending = PendingBatch::default();
+        let backlog = BacklogCapacity::new(&self.shared.memory_budget);
 
-        loop {
-            // Points that have failed do not wait for a sender.
-            let has_failed_points = pending.points > 0;
-            let mut next = if has_failed_points {
-                timeout(BATCHING_DELAY, chunks.receiver.recv()).await.ok().flatten()
-            } else {
-                let Some(first) = chunks.receiver.recv().await else { return };
-                Some(first)
-            };
-
+        while let Some(first) = chunks.receiver.recv().await {
+            let mut pending = PendingBatch::default();
+            let mut next = Some(first);
             let due = Instant::now() + BATCHING_DELAY;
             while let Some(chunk) = next {
                 let points = self.parse(&chunk);
-                *unwritten = Some((chunk.sender, pending.points + points.len()));
+                unwritten.add(chunk.sender, points.len());
                 for point in points {
                     pending.push(&point, chunk.sender);
-                    while pending.is_full(max_columns) {
-                        self.write(&mut pending, chunks, unwritten).await;
+                    if pending.is_full(max_columns) {
+                        self.write_new(take(&mut pending), &backlog, &failed, unwritten).await;
                     }
                 }
                 drop(chunk);
                 next = timeout_at(due, chunks.receiver.recv()).await.ok().flatten();
             }
-            self.write(&mut pending, chunks, unwritten).await;
+            self.write_new(pending, &backlog, &failed, unwritten).await;
+        }
+    }
+
+    /// Makes the first attempt to write a batch, and puts what may still succeed into the backlog.
+    async fn write_new(
+        &self,
+        mut pending: PendingBatch,
+        backlog: &BacklogCapacity,
+        failed: &UnboundedSender<FailedBatch>,
+        unwritten: &UnwrittenPoints,
+    ) {
+        let Some((_, sender)) = pending.oldest else { return };
+        let points = pending.points;
+        let share = reserve(&self.shared.memory_budget, store::memory(&pending.batch)).await;
+        let failure = self.write(&mut pending, None, unwritten).await;
+        if pending.points < points {
+            backlog.note_stored();
+        }
+        let Some(failure) = failure else { return };
+
+        let version = self.shared.store.client().new_version();
+        match backlog.admit(store::memory(&pending.batch), share).await {
+            // The other end runs for as long as this one.
+            Some(place) => drop(failed.send(FailedBatch { pending, version, _place: place })),
+            None => {
+                let why = self.explain(&failure);
+                self.losses.count(ListenerLossKind::Busy, pending.points as u64, sender, &why);
+                unwritten.remove(pending.points);
+            }
+        }
+    }
+
+    /// Writes the batches of the backlog in their order, each for as long as it may succeed.
+    async fn retry(
+        &self,
+        mut backlog: UnboundedReceiver<FailedBatch>,
+        unwritten: &UnwrittenPoints,
+    ) {
+        while let Some(mut failed) = backlog.recv().await {
+            while self.write(&mut failed.pending, Some(failed.version), unwritten).await.is_some() {
+                sleep(RETRY_PAUSE).await;
+            }
         }
     }
 
@@ -128,19 +199,18 @@ impl ListenerDelivery {
         points
     }
 
-    /// Makes one attempt to write a batch. Only the points that may still succeed stay in it, and
-    /// the others are counted as stored or lost.
+    /// Makes one attempt to write a batch. If some points may still succeed, only those stay in it,
+    /// and their failure is returned. The others are counted as stored or lost.
     async fn write(
         &self,
         pending: &mut PendingBatch,
-        chunks: &InputQueueReceiver,
-        unwritten: &mut Option<(IpAddr, usize)>,
-    ) {
-        let Some((_, of_oldest)) = pending.oldest else { return };
+        version: Option<Version>,
+        unwritten: &UnwrittenPoints,
+    ) -> Option<HttpRefusal> {
+        let (_, of_oldest) = pending.oldest?;
         let points = pending.points;
-        let share = reserve(&self.shared.memory_budget, store::memory(&pending.batch)).await;
         let mut written = BatchWriteOutcome::default();
-        let failure = self.attempt(&pending.batch, &mut written).await.err();
+        let failure = self.attempt(&pending.batch, version, &mut written).await.err();
 
         self.shared.senders.count(None, written.stored);
         // Find a sender to name in the report. If no single row has failed, then points have
@@ -148,44 +218,36 @@ impl ListenerDelivery {
         let sender = written.failed_row.and_then(|row| pending.sender_of(row)).unwrap_or(of_oldest);
         self.count_rejected(&written.rejected, sender);
 
-        // Points for shards that are down must not block the points for shards that are up.
-        pending.has_stored_some |= written.stored > 0;
-        let blocks_queue = pending.has_stored_some && chunks.is_crowded();
-        let is_temporary = failure.as_ref().is_some_and(|refusal| refusal.retry_after().is_some());
         let left = points.saturating_sub(written.stored + written.rejected.points);
-        if is_temporary && !blocks_queue {
-            if left < points {
-                pending.keep(written.failed_rows);
+        let temporary = match failure {
+            Some(failure) if failure.retry_after().is_none() => {
+                let why = self.explain(&failure);
+                self.losses.count(ListenerLossKind::Refused, left as u64, sender, &why);
+                None
             }
-        } else {
-            *pending = PendingBatch::default();
-            if let Some(failure) = failure {
-                let loss =
-                    if is_temporary { ListenerLossKind::Busy } else { ListenerLossKind::Refused };
-                self.losses.count(loss, left as u64, sender, &self.explain(&failure));
-            }
-        }
-        drop(share);
+            temporary => temporary,
+        };
 
-        if let Some((_, count)) = unwritten {
-            *count -= points - pending.points;
+        if temporary.is_none() {
+            *pending = PendingBatch::default();
+        } else if left < points {
+            pending.keep(written.failed_rows);
         }
-        unwritten.take_if(|(_, count)| *count == 0);
-        if pending.points > 0 {
-            sleep(RETRY_PAUSE).await;
-        }
+        unwritten.remove(points - pending.points);
+        temporary
     }
 
     async fn attempt(
         &self,
         batch: &Batch,
+        version: Option<Version>,
         written: &mut BatchWriteOutcome,
     ) -> Result<(), HttpRefusal> {
         let SharedGatewayState { store, config, .. } = &*self.shared;
         let deadline = Instant::now() + config.timeout();
         let author = RequestAuthor { caller: CallerIdentity::Anybody, address: self.addr };
         let to = store.find(self.to.clone(), &author, deadline).await?;
-        store.write_alone(&to, batch, UnsharedReason::OnPurpose(None), deadline, written).await
+        store.write_alone(&to, batch, UnsharedReason::OnPurpose(version), deadline, written).await
     }
 
     /// The cause of a failure, and the command that fixes it. A listener creates its database only
@@ -230,8 +292,6 @@ struct PendingBatch {
     /// The number of columns of each measurement, and their sum.
     columns: (Vec<usize>, usize),
     bytes: usize,
-    /// Whether points were stored beside those that have failed, so that only some shards are down.
-    has_stored_some: bool,
 }
 
 impl PendingBatch {
@@ -253,7 +313,7 @@ impl PendingBatch {
     /// Removes all points but these, which keep their order.
     fn keep(&mut self, rows: Vec<RowId>) {
         let rows: HashSet<RowId> = rows.into_iter().collect();
-        let all = replace(self, Self { has_stored_some: self.has_stored_some, ..Self::default() });
+        let all = take(self);
 
         let mut next_rows = vec![0; all.batch.measurements().len()];
         for (at, sender) in all.senders {

@@ -39,8 +39,6 @@ pub(super) struct InputQueueSender {
 /// The receiving end of a queue. It ends when all sockets are closed.
 pub(super) struct InputQueueReceiver {
     pub(super) receiver: UnboundedReceiver<InputChunk>,
-    free_capacity: Arc<Semaphore>,
-    capacity: usize,
 }
 
 /// A datagram, or some whole lines.
@@ -60,11 +58,10 @@ pub(super) struct InputReservation {
 
 impl InputQueueSender {
     pub(super) fn new(memory_budget: &MemoryBudget) -> (Self, InputQueueReceiver) {
-        let capacity = (memory_budget.total() / 16).clamp(1, QUEUE_BYTES);
+        let capacity = capacity(memory_budget);
         let free_capacity = Arc::new(Semaphore::new(capacity));
         let (chunks, receiver) = unbounded_channel();
-        let other_end =
-            InputQueueReceiver { receiver, free_capacity: Arc::clone(&free_capacity), capacity };
+        let other_end = InputQueueReceiver { receiver };
         (Self { chunks, free_capacity, capacity, memory_budget: memory_budget.clone() }, other_end)
     }
 
@@ -93,11 +90,9 @@ impl InputQueueSender {
     }
 }
 
-impl InputQueueReceiver {
-    /// Whether the queue is more than half full.
-    pub(super) fn is_crowded(&self) -> bool {
-        self.free_capacity.available_permits() < self.capacity / 2
-    }
+/// The bytes that a queue may hold.
+pub(super) fn capacity(memory_budget: &MemoryBudget) -> usize {
+    (memory_budget.total() / 16).clamp(1, QUEUE_BYTES)
 }
 
 /// Waits for a reservation in the requests' memory budget. It is capped at a quarter of the budget,
