@@ -346,6 +346,25 @@ fn after_a_long_jump_only_the_earlier_groups_wait_until_the_time_is_confirmed() 
 }
 
 #[test]
+fn a_single_node_that_loses_its_saved_time_after_a_jump_still_waits() {
+    simulated(async {
+        let mut scene = Scene::start(Plan::of(1), 7309).await;
+        scene.cluster.set_all_clocks(YEARS);
+        sleep(A_WHILE).await;
+        // This leaves the wrong time in the metadata.
+        ql(&scene.client, "CREATE DATABASE later").await;
+
+        scene.cluster.stop(ONE).await;
+        let path = scene.cluster.data(ONE).join("time");
+        scene.cluster.memory(ONE).replace(&path, Vec::new());
+        scene.cluster.restart(ONE).await;
+        sleep(A_WHILE).await;
+        assert_eq!(scene.points().await, 2);
+        scene.cluster.finish().await;
+    });
+}
+
+#[test]
 #[ignore = "slow"]
 fn the_wait_after_a_long_jump_survives_each_leader_and_ends_with_the_correction() {
     simulated(async {

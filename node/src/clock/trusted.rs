@@ -109,6 +109,18 @@ impl PendingJump {
     }
 }
 
+/// Returns a time that the clocks have shown before any jump for which retention still waits.
+/// `newest_ns` is the newest time of the metadata, which may be from after such a jump. A group
+/// that should have expired long before it shows that retention has waited.
+fn before_any_jump(map: &ClusterMap, newest_ns: u64) -> u64 {
+    const OVERDUE_NS: u64 = 86_400_000_000_000;
+    let overdue = map.policies().filter_map(|policy| {
+        let oldest = policy.groups.first()?;
+        policy.is_over(oldest, newest_ns, OVERDUE_NS).then_some(oldest.start.max(0).unsigned_abs())
+    });
+    overdue.min().unwrap_or(newest_ns)
+}
+
 impl ClusterClock {
     /// Continues from the saved time, or else from the newest time of the metadata. This call
     /// blocks.
@@ -122,7 +134,7 @@ impl ClusterClock {
             None
         });
         let trust = saved.or_else(|| {
-            let trust = TrustedTimeState::new(meta.newest_time()?);
+            let trust = TrustedTimeState::new(before_any_jump(&meta.map(), meta.newest_time()?));
             // Save the file at once, because this start may write a wrong time into the metadata.
             if let Err(error) = data.write_json(TRUSTED_TIME_FILE, &trust) {
                 tracing::warn!(
