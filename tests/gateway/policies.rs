@@ -200,6 +200,7 @@ fn a_deletion_selects_no_series_for_the_lack_of_a_tag_that_none_has() {
             "DELETE FROM a WHERE hots != 'x'",
             "DROP SERIES WHERE hots !~ /x/",
             "DELETE FROM b, c WHERE room = ''",
+            "DELETE FROM /b/ WHERE host = 'x' AND v::tag =~ /.*/",
             "DELETE FROM /b/ WHERE host::tag = 'x' AND hots =~ /.*/",
         ] {
             let error = try_ql(&client, text).await.unwrap_err();

@@ -126,7 +126,7 @@ async fn check(
     {
         slips::check_start(client, &deletion, time).await?;
     }
-    slips::check_tag_keys(client, &deletion, condition).await?;
+    slips::check_tag_keys(client, &deletion, condition, &measurements).await?;
     if policy.is_none()
         && let Some(named) = context.policy.as_deref()
         && !named.is_empty()

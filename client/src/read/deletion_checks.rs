@@ -90,7 +90,8 @@ impl DeleteQuery {
         self.check_tag_keys_except(client, &[]).await
     }
 
-    /// Like [`Self::check_tag_keys`], but trusts the keys that the user has `confirmed`.
+    /// Like [`Self::check_tag_keys`], but trusts the spelling of the keys that the user has
+    /// `confirmed`.
     ///
     /// # Errors
     /// As [`Self::check_tag_keys`].
@@ -106,8 +107,6 @@ impl DeleteQuery {
     ) -> Result<(), Error> {
         let mut keys = BTreeMap::new();
         tested_keys(&self.condition, false, &mut keys);
-        keys.retain(|key, _| !confirmed.contains(key));
-
         let map = client.current_map(client.core.config.connect_timeout).await?;
         let database = lookup::database(&map, &self.database)?;
 
@@ -144,7 +143,7 @@ impl DeleteQuery {
                 }
             }
 
-            if selects_absent && !is_tag(own).await? {
+            if selects_absent && !confirmed.contains(key) && !is_tag(own).await? {
                 missing.push(name);
             }
         }

@@ -62,9 +62,10 @@ fn a_field_or_a_mistyped_key_is_not_taken_for_a_tag() {
             ("--measurement cpu --tag v=1", "\"v\" is a field"),
             ("--measurement cpu --tag v=1", "--where"),
             ("--measurement cpu --not-tag v=1 --yes", "\"v\" is a field"),
+            ("--measurement cpu --not-tag v::tag=1 --yes", "\"v\" is a field"),
             ("--not-tag host=a", "\"host\" is a field of \"job\""),
             ("--not-tag hots=a --dry-run", "no series has the tag \"hots\""),
-            ("--not-tag host::tag=a --not-tag keep=yes", "keep::tag"),
+            ("--not-tag hold::tag=a --not-tag keep=yes", "keep::tag"),
             ("--tag host=a --tag hots=~.*", "no series has the tag \"hots\""),
         ] {
             let arguments: Vec<_> = ["delete", "m"].into_iter().chain(options.split(' ')).collect();

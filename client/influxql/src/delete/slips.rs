@@ -6,7 +6,11 @@
 use std::collections::HashSet;
 
 use quorate_client::{Client, admin::DeleteQuery};
-use quorate_protocol::{map::Database, select::Condition, shell};
+use quorate_protocol::{
+    map::{Database, Measurement},
+    select::Condition,
+    shell,
+};
 
 use super::CheckedDeletion;
 use crate::{
@@ -38,13 +42,15 @@ pub(super) async fn check_start(
 
 /// Refuses a deletion that selects series because they lack a tag which no series of its
 /// measurements has. Such a key is probably misspelt, unless `condition` confirms it with `::tag`.
+/// That does not hold for the name of a field, whose value the author may have meant.
 pub(super) async fn check_tag_keys(
     client: &Client,
     deletion: &CheckedDeletion,
     condition: Option<&Expr>,
+    measurements: &[&Measurement],
 ) -> Result<(), Error> {
     let mut confirmed = HashSet::new();
-    let mut unvisited = Vec::from_iter(condition);
+    let mut unvisited = condition.into_iter().collect::<Vec<_>>();
     while let Some(expr) = unvisited.pop() {
         if let Expr::Name { name, cast: Some(Cast::Tag) } = expr {
             confirmed.insert(name.as_bytes());
@@ -56,9 +62,20 @@ pub(super) async fn check_tag_keys(
     let mut missing = Vec::new();
     for key in query.keys_that_select_by_absence() {
         let with_tag = DeleteQuery::all(&query.database).condition(!Condition::tag(&key, ""));
-        if !confirmed.contains(&key[..]) && !selects_values(client, deletion, &with_tag).await? {
-            missing.push(String::from_utf8_lossy(&key).into_owned());
+        let is_field = measurements.iter().any(|measurement| measurement.field(&key).is_some());
+        let is_confirmed = confirmed.contains(&key[..]) && !is_field;
+        if is_confirmed || selects_values(client, deletion, &with_tag).await? {
+            continue;
         }
+
+        let key = String::from_utf8_lossy(&key).into_owned();
+        if is_field && selects_values(client, deletion, query).await? {
+            return Err(Error::statement(format!(
+                "nothing was deleted: no series of these measurements has the tag {key:?}, which \
+                 is the name of a field. To select by its value, use 'quorate delete --where'"
+            )));
+        }
+        missing.push(key);
     }
     if missing.is_empty() || !selects_values(client, deletion, query).await? {
         return Ok(());
