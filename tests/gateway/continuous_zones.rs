@@ -67,10 +67,11 @@ async fn results(scene: &Scene) -> Vec<(i64, i64)> {
     pairs.map(|(time, value)| (parse(time), parse(value))).collect()
 }
 
+/// Overwrites the results of the newest query.
 async fn overwrite(scene: &Scene, times: Range<i64>) -> Overwritten {
     let known = scene.client.admin().definitions().await.unwrap();
     let backfill = Backfill {
-        query: known.queries().next().unwrap().id,
+        query: known.queries().max_by_key(|query| query.id).unwrap().id,
         measurements: Vec::new(),
         tags: Vec::new(),
         fields: Vec::new(),
@@ -86,6 +87,25 @@ async fn overwrite(scene: &Scene, times: Range<i64>) -> Overwritten {
         Mend::open(&scene.client, job, &roots, Choices::default(), &progress).await.unwrap();
     run.survey_backfill().await.unwrap();
     run.apply_backfill().await.unwrap()
+}
+
+#[test]
+fn an_overwrite_leaves_out_the_windows_whose_source_has_old_results_of_another_day() {
+    simulated(async {
+        let mut scene = Scene::start(7629).await;
+        scene.stop_gateways().await;
+        let text = statement("", "1d");
+        scene.ql(&text).await;
+        let [early, before, old, moved, today] = starts(&scene, &text);
+        put_own(&scene, &[(early, 1), (before, 2), (old - HOUR, 3), (moved, 4)]).await;
+
+        let select = "SELECT sum(v) AS v INTO long.total FROM long.sums GROUP BY time(1d)";
+        scene.create("total", &format!("{select} tz('America/Phoenix')")).await;
+        let done = overwrite(&scene, early..today).await;
+        assert_eq!(done.misaligned, Some(before * SECOND..moved * SECOND));
+        assert_eq!(scene.ql("SELECT v FROM long.total").await, format!("{early} 1\n{moved} 4"));
+        scene.finish().await;
+    });
 }
 
 #[test]

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Advice, Error, Mend, Result,
-    compare::{ComparedWindows, ResultComparison, ResultFilter, WindowResults},
+    compare::{ComparedWindows, ResultComparison, ResultFilter, StoredResult, WindowResults},
     correction::RestoredWindows,
     evidence::DeletionEvidence,
     followers::ClusterQuery,
@@ -24,9 +24,11 @@ use super::{
     kept::{KeptByReason, KeptResultReason, QueryReport},
     matching::{RunDirection, open_from},
     overlap,
+    points::{SeriesField, measurement_name},
     side::StorageLocation,
     state::RewriteStage,
     stop,
+    windows::WindowSet,
 };
 
 /// The results that a backfill overwrites, within the times of its job.
@@ -62,6 +64,9 @@ pub struct Overwritten {
     pub foreign: u64,
     /// Those that it keeps because nothing shows that their points were deleted.
     pub unexplained: u64,
+    /// The windows that are left out, because their source has results of another query that still
+    /// lie on old boundaries of its time zone.
+    pub misaligned: Option<Range<i64>>,
     /// The effects on other results.
     pub advice: Advice,
 }
@@ -245,13 +250,17 @@ impl<'a> Mend<'a> {
         let Some(stored) = known.queries().find(|stored| stored.id == defined.id) else {
             stop!("the continuous query was dropped during this command");
         };
-        let times = self.job().times.clone();
         let selection = backfill.selection();
-        let work = Overwrite::selected(self.client, &known, stored, times, &selection).await;
-        let work = work.map_err(Error::new)?;
         let progress = self.progress;
-        let outcome = work.run(true, |percent| progress("computing", percent, 100)).await;
-        let mut outcome = outcome.map_err(Error::new)?;
+        let mut outcome = Outcome::default();
+        for times in without(self.job().times.clone(), &pass.summary.misaligned) {
+            let work = Overwrite::selected(self.client, &known, stored, times, &selection).await;
+            let work = work.map_err(Error::new)?;
+            let done = work.run(true, |percent| progress("computing", percent, 100)).await;
+            let done = done.map_err(Error::new)?;
+            outcome.tally += done.tally;
+            outcome.failures.extend(done.failures);
+        }
 
         // The computation has found no value where an old result was just deleted.
         let moved = pass.moved.min(outcome.tally.added);
@@ -302,12 +311,51 @@ impl<'a> Mend<'a> {
         }
 
         let filter = ResultFilter::selected(defined, backfill.selection());
-        let spans = if times.is_empty() { Vec::new() } else { vec![windows] };
+        let misaligned = self.misaligned_windows(defined, &windows).await?;
+        let spans = if times.is_empty() { Vec::new() } else { without(windows, &misaligned) };
         let mut comparison = ResultComparison::new(self.client, filter, spans, false).await?;
         comparison.includes_empty_windows = backfill.prunes;
-        let summary = Overwritten::default();
+        let summary = Overwritten { misaligned, ..Overwritten::default() };
         let kept = KeptByReason::new();
         Ok(BackfillPass { defined, comparison, removable, pruning, moved: 0, summary, kept })
+    }
+
+    /// Finds the range of `windows` that would be computed wrongly, because a result of another
+    /// query lies on an old boundary, and so in another window than its points. A day's total at
+    /// 23:00 of the day before would count for that day, or for the previous month.
+    async fn misaligned_windows(
+        &self,
+        defined: &ClusterQuery,
+        windows: &Range<i64>,
+    ) -> Result<Option<Range<i64>>> {
+        let query = &defined.query;
+        let mut all: Option<Range<i64>> = None;
+        for feeder in self.queries().await? {
+            let (database, policy) = feeder.query.target();
+            let is_read = query.sources().any(|source| source == feeder.query.target());
+            if feeder.id == defined.id || !is_read || !feeder.query.may_have_old_results() {
+                continue;
+            }
+
+            let mut visit = |track: &SeriesField, time: i64, _: StoredResult| {
+                let start = feeder.query.realigned(time, feeder.query.result_window(time).start);
+                if start == time {
+                    return;
+                }
+                let first = query.schedule.window(start.min(time));
+                let last = query.schedule.window(start.max(time));
+                let measurement = measurement_name(&track.series);
+                let field = String::from_utf8_lossy(&track.field);
+                if first != last && query.reads((database, policy), &measurement, Some(&field)) {
+                    let known = all.take().unwrap_or(first.clone());
+                    all = Some(known.start.min(first.start)..known.end.max(last.end));
+                }
+            };
+            let times = feeder.query.with_adjacent_windows(windows);
+            let mut filter = ResultFilter::selected(&feeder, Selection::default());
+            filter.read_stored(self.client, &times, &mut visit).await?;
+        }
+        Ok(all.map(|all| overlap(&all, windows)).filter(|all| !all.is_empty()))
     }
 
     /// Reports the percentage of the job's times that lies before `time`.
@@ -316,4 +364,9 @@ impl<'a> Mend<'a> {
         let done = u128::from(time.clamp(start, end).abs_diff(start));
         (self.progress)(step, (100 * done / u128::from(end.abs_diff(start)).max(1)) as u64, 100);
     }
+}
+
+/// The parts of `times` outside `gap`.
+fn without(times: Range<i64>, gap: &Option<Range<i64>>) -> Vec<Range<i64>> {
+    gap.iter().cloned().collect::<WindowSet>().gaps(times)
 }

@@ -94,7 +94,9 @@ impl Query {
     }
 
     /// Extends some windows by one on each side.
-    pub(super) fn with_adjacent_windows(&self, windows: &Range<i64>) -> Range<i64> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_adjacent_windows(&self, windows: &Range<i64>) -> Range<i64> {
         let before = self.schedule.window(windows.start.saturating_sub(1));
         before.start..self.schedule.window(windows.end).end
     }

@@ -38,7 +38,7 @@ use crate::{
     progress::{LineThrottle, animate},
     query::tags::parse_tag,
     tell, tell_with_help,
-    time::{Time, parse_time},
+    time::{Time, format_time, parse_time},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -433,6 +433,18 @@ async fn overwrite(
 
     let planned = percentage.finish_step(run.survey_backfill().await)?;
     explain_spared(&planned);
+    if let Some(Range { start, end }) = planned.misaligned {
+        tell_with_help(
+            &format!(
+                "the windows from {} to {} are left out, because their source has results of \
+                 another query from other rules of its time zone, which would count in the wrong \
+                 windows",
+                format_time(start),
+                format_time(end)
+            ),
+            &["overwrite the results of that query first, as far as its own source is complete"],
+        );
+    }
     let Tally { added, replaced, .. } = planned.outcome.tally;
     let deletes = args.prune || planned.pruned > 0;
     let deleted = if deletes { format!(", delete {}", planned.pruned) } else { String::new() };
