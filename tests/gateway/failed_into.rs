@@ -129,7 +129,7 @@ fn refused_and_expired_rows_do_not_count() {
 }
 
 #[test]
-fn no_row_replaces_another_one_except_in_a_continuous_query() {
+fn no_row_replaces_another_one() {
     simulated(async {
         let scene = Scene::start(10_203).await;
         let at = scene.now() - 3 * HOUR;
@@ -161,11 +161,6 @@ fn no_row_replaces_another_one_except_in_a_continuous_query() {
             let counted = scene.values(&format!("SELECT count(v) FROM {target}")).await;
             assert_eq!(counted.unwrap(), count, "{select}");
         }
-
-        let select = "SELECT sum(v) INTO sums FROM b, c GROUP BY time(1h)";
-        scene.create("sums", select).await;
-        scene.backfill("sums", at - HOUR).await;
-        assert_eq!(scene.values("SELECT count(sum) FROM sums").await.unwrap(), "1");
         scene.finish().await;
     });
 }

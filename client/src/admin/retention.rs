@@ -119,7 +119,7 @@ impl<'a> NewRetention<'a> {
         let mut sources = query.sources.iter().filter(|(database, _)| database == self.database);
         sources.any(|(_, read)| {
             let is_alias = read == DEFAULT_ALIAS && policy(Some(DEFAULT_ALIAS)).is_none();
-            let before = policy(Some(read.as_str()).filter(|_| !is_alias));
+            let before = policy((!is_alias).then_some(read.as_str()));
             (read == self.policy || (is_alias && is_default))
                 && !before.is_some_and(|before| is_too_short(before.duration))
         })

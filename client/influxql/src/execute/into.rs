@@ -233,9 +233,9 @@ async fn begin_with_whole_window(
             write_time(&mut until, start, select.zone);
         }
         execution.messages.put(format!(
-            "INTO has left out the first windows{}, because a shard group of their source is gone, \
-             and a partial result would replace a complete one. A range that begins at a fixed \
-             time stores them anyway",
+            "INTO has left out the first windows{}, because a shard group of their source is or \
+             may be gone, and a partial result would replace a complete one. A range that begins \
+             at a fixed time stores them anyway",
             text(&until)
         ));
     }
