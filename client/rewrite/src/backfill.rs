@@ -352,7 +352,7 @@ impl<'a> Mend<'a> {
                 }
             };
             let times = feeder.query.with_adjacent_windows(windows);
-            let mut filter = ResultFilter::selected(&feeder, Selection::default());
+            let mut filter = ResultFilter::at_any_time(&feeder);
             filter.read_stored(self.client, &times, &mut visit).await?;
         }
         Ok(all.map(|all| overlap(&all, windows)).filter(|all| !all.is_empty()))

@@ -89,6 +89,8 @@ pub(super) struct ResultFilter<'a> {
     impact: Option<&'a QueryImpact>,
     /// If set, only these series and windows pass.
     results: Option<&'a WindowsBySeries>,
+    /// Whether values pass that do not lie at the start of a window.
+    has_any_time: bool,
     /// The verdicts on the fields so far.
     fields: BTreeMap<Bytes, bool>,
     /// The last series, and its key with only the tags that the query keeps.
@@ -99,7 +101,20 @@ impl<'a> ResultFilter<'a> {
     pub(super) fn selected(defined: &'a ClusterQuery, selection: Selection) -> Self {
         let fields = BTreeMap::new();
         let projected = Default::default();
-        Self { defined, selection, impact: None, results: None, fields, last_projection: projected }
+        Self {
+            defined,
+            selection,
+            impact: None,
+            results: None,
+            has_any_time: false,
+            fields,
+            last_projection: projected,
+        }
+    }
+
+    /// Passes all results, also those on old boundaries of the query's time zone.
+    pub(super) fn at_any_time(defined: &'a ClusterQuery) -> Self {
+        Self { has_any_time: true, ..Self::selected(defined, Selection::default()) }
     }
 
     /// Passes these results, in the fields that `impact` concerns.
@@ -136,7 +151,8 @@ impl<'a> ResultFilter<'a> {
 
         // Only a query that chooses its own rows, as with `top`, writes further tags or other
         // times than the start of a window. Otherwise such a value belongs to another writer.
-        let is_regular = *series == track.series && query.schedule.window(time).start == time;
+        let is_on_time = self.has_any_time || query.schedule.window(time).start == time;
+        let is_regular = *series == track.series && is_on_time;
         (is_regular || !self.defined.is_repeatable)
             && self.results.is_none_or(|results| results.has(series, time))
     }

@@ -101,8 +101,8 @@ impl Query {
         before.start..self.schedule.window(windows.end).end
     }
 
-    /// Moves a stored time back to `boundary`, which is at or before it, if other rules of the zone
-    /// may have put that boundary there.
+    /// Moves a stored time to `boundary`, if other rules of the zone may have put that boundary
+    /// there.
     #[doc(hidden)]
     #[must_use]
     pub const fn realigned(&self, time: i64, boundary: i64) -> i64 {
