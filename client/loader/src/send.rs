@@ -45,7 +45,7 @@ const INTERRUPTED_TIMEOUT: Duration = Duration::from_millis(250);
 /// flight.
 const MAX_UNCOUNTED_FACTOR: u64 = 4;
 
-/// While batches are parked, the memory of the uncounted batches is limited instead of their number.
+/// While batches are parked, this limits the uncounted batches in place of their number.
 const MAX_PARKED_BYTES: usize = 64 << 20;
 /// The memory of a batch is about this multiple of its text, and that of its task.
 const TEXT_MEMORY_FACTOR: usize = 3;
