@@ -44,11 +44,12 @@ def query(r: random.Random, number: int) -> tuple[str, str]:
     condition = r.choice(["", "", " WHERE host != 'b'", " WHERE n > 20", " WHERE time > now() - 1s"])
     rest = f"{condition} GROUP BY time({window}s{offset}){r.choice(['', ', *', ', host', ', dc'])}"
     rest += r.choice(["", "", " fill(none)", " fill(0)"]) + r.choice(["", "", "", " tz('Asia/Kolkata')"])
-    if number % 8 == 0:
-        target, source, results = f"p{number}.:MEASUREMENT", "/.*/", f"p{number}./.*/"
-    else:
+    source = "/.*/" if number % 8 == 0 else r.choice(["cpu", "cpu", "net", "cpu, net"])
+    # In one target, the rows of several measurements would collide. InfluxDB then keeps one of them, and Quorate fails the run.
+    if source in {"cpu", "net"}:
         target = results = f"long.t{number}"
-        source = r.choice(["cpu", "cpu", "net", "cpu, net"])
+    else:
+        target, results = f"p{number}.:MEASUREMENT", f"p{number}./.*/"
     head = f"CREATE CONTINUOUS QUERY q{number} ON {DB}{resample and ' RESAMPLE' + resample}"
     return f"{head} BEGIN SELECT {columns} INTO {target} FROM {source}{rest} END", results
 
@@ -57,7 +58,7 @@ def compare(url: str, reference: str, seed: int = 1, count: int = 40) -> int:
     """Prints the queries that differ, and returns the exit code."""
     r, servers = random.Random(seed), [Server(url), Server(reference)]
     lines, queries = points(r, int(time.time())), [query(r, number) for number in range(count)]
-    policies = ["long"] + [f"p{number}" for number in range(0, count, 8)]
+    policies = ["long"] + [f"p{number}" for number, (text, _) in enumerate(queries) if ":MEASUREMENT" in text]
     setup = [f"DROP DATABASE {DB}", f"CREATE DATABASE {DB} WITH NAME autogen"]
     setup += [f"CREATE RETENTION POLICY {name} ON {DB} DURATION INF REPLICATION 1" for name in policies]
     parameters = {"db": DB, "epoch": "ns", "chunked": "true"}
