@@ -4,15 +4,24 @@
 //! full while no shard takes points, the listener waits, and loses nothing. If other shards take
 //! points, a further batch is turned away, so that the shards that are down do not block them.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
 };
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
 
 use super::queue::capacity;
 use crate::http::memory_budget::{MemoryBudget, MemoryBudgetShare};
+
+/// How long a new batch lets the backlog go first. It outlasts the pause between two retries.
+const HEAD_START: Duration = Duration::from_secs(2);
 
 /// The capacity for failed batches.
 pub(super) struct BacklogCapacity {
@@ -34,6 +43,18 @@ impl BacklogCapacity {
         Self { free: Arc::new(Semaphore::new(bytes)), bytes, is_outage_partial: false.into() }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.free.available_permits() == self.bytes
+    }
+
+    /// Waits a moment for the backlog to drain, so that points appear in their order after an
+    /// outage. It does not wait while only some shards are down.
+    pub(super) async fn give_head_start(&self) {
+        if !self.is_outage_partial.load(Ordering::Relaxed) {
+            let _ = timeout(HEAD_START, self.free.acquire_many(self.bytes as u32)).await;
+        }
+    }
+
     /// Records that a new batch has stored points.
     pub(super) fn note_stored(&self) {
         self.is_outage_partial.store(true, Ordering::Relaxed);
@@ -46,7 +67,7 @@ impl BacklogCapacity {
         bytes: usize,
         mut share: MemoryBudgetShare,
     ) -> Option<BacklogPlace> {
-        if self.free.available_permits() == self.bytes {
+        if self.is_empty() {
             self.is_outage_partial.store(false, Ordering::Relaxed);
         }
 

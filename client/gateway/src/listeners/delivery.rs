@@ -157,13 +157,21 @@ impl ListenerDelivery {
         let Some((_, sender)) = pending.oldest else { return };
         let points = pending.points;
         let share = reserve(&self.shared.memory_budget, store::memory(&pending.batch)).await;
-        let failure = self.write(&mut pending, None, unwritten).await;
+
+        // An attempt that waits for a connection would overtake the backlog.
+        let client = self.shared.store.client();
+        let failure = if !backlog.is_empty() && client.admin().connected_nodes().is_empty() {
+            Some(HttpRefusal::temporary("no node of the cluster answers"))
+        } else {
+            backlog.give_head_start().await;
+            self.write(&mut pending, None, unwritten).await
+        };
         if pending.points < points {
             backlog.note_stored();
         }
         let Some(failure) = failure else { return };
 
-        let version = self.shared.store.client().new_version();
+        let version = client.new_version();
         match backlog.admit(store::memory(&pending.batch), share).await {
             // The other end runs for as long as this one.
             Some(place) => drop(failed.send(FailedBatch { pending, version, _place: place })),
