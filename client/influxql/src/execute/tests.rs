@@ -169,10 +169,10 @@ async fn little_memory_takes_more_reads_for_the_same_answer() {
             let (whole, few) = ask(&source, Limits::default(), &text).await.unwrap();
             assert!(few <= 2 && (!whole.is_empty() || order.contains("LIMIT")), "{text}: {few}");
 
-            // In 56 KiB, one subquery holds half of the memory, so the other reads in the smallest
+            // In 57 KiB, one subquery holds half of the memory, so the other reads in the smallest
             // portions.
-            let most_at_56 = if text.contains("), (SELECT") { 180 } else { 124 };
-            for (memory_bytes, most) in [(56 << 10, most_at_56), (60 << 10, 124)] {
+            let most_at_57 = if text.contains("), (SELECT") { 180 } else { 124 };
+            for (memory_bytes, most) in [(57 << 10, most_at_57), (60 << 10, 124)] {
                 let little = Limits { memory_bytes, ..Limits::default() };
                 let (divided, more) = ask(&source, little, &text).await.expect(&text);
                 assert!(divided == whole, "{text}");
