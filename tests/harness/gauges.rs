@@ -56,12 +56,14 @@ impl Recorder for Values {
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
         let mut all = self.counters.locked();
-        Counter::from_arc(Arc::clone(all.entry(key.name().to_owned()).or_default()))
+        let total = Arc::clone(all.entry(key.name().to_owned()).or_default());
+        Counter::from_arc(total)
     }
 
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
         let mut all = self.gauges.locked();
-        Gauge::from_arc(Arc::clone(all.entry(key.to_string()).or_default()))
+        let value = Arc::clone(all.entry(key.to_string()).or_default());
+        Gauge::from_arc(value)
     }
 
     fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {

@@ -35,15 +35,18 @@ impl RecordedMetric {
     }
 
     pub(super) fn counter(&self) -> Counter {
-        Counter::from_arc(Arc::clone(self.counter.get_or_init(Arc::default)))
+        let total = Arc::clone(self.counter.get_or_init(Arc::default));
+        Counter::from_arc(total)
     }
 
     pub(super) fn gauge(&self) -> Gauge {
-        Gauge::from_arc(Arc::clone(self.gauge.get_or_init(Arc::default)))
+        let value = Arc::clone(self.gauge.get_or_init(Arc::default));
+        Gauge::from_arc(value)
     }
 
     pub(super) fn histogram(&self) -> Histogram {
-        Histogram::from_arc(Arc::clone(self.histogram.get_or_init(Arc::default)))
+        let samples = Arc::clone(self.histogram.get_or_init(Arc::default));
+        Histogram::from_arc(samples)
     }
 
     /// Returns the point of this series and resets its histogram. Returns `None` if the series has

@@ -101,13 +101,17 @@ impl Recorder for Router {
     }
 
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
-        let value = self.transient.value(key, TransientMetricKind::Counter);
-        value.map_or_else(|| self.exporter.register_counter(key, metadata), Counter::from_arc)
+        match self.transient.value(key, TransientMetricKind::Counter) {
+            Some(value) => Counter::from_arc(value),
+            None => self.exporter.register_counter(key, metadata),
+        }
     }
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
-        let value = self.transient.value(key, TransientMetricKind::Gauge);
-        value.map_or_else(|| self.exporter.register_gauge(key, metadata), Gauge::from_arc)
+        match self.transient.value(key, TransientMetricKind::Gauge) {
+            Some(value) => Gauge::from_arc(value),
+            None => self.exporter.register_gauge(key, metadata),
+        }
     }
 
     fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
