@@ -17,9 +17,6 @@ use flate2::bufread::MultiGzDecoder;
 /// Size of one read, in bytes.
 pub(crate) const BLOCK_BYTES: usize = 256 << 10;
 
-const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
-const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
-
 /// Counts the raw bytes of the input that have been read, before decompression.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ByteCounter(Arc<AtomicU64>);
@@ -71,31 +68,44 @@ impl DecompressingReader {
     }
 }
 
+/// The formats that the first bytes tell apart.
+enum Format {
+    Plain,
+    Gzip,
+    Zstd,
+}
+
+/// Returns the format of data that begins with `head`, or `None` if it takes more bytes to tell.
+const fn format_of(head: &[u8]) -> Option<Format> {
+    match head {
+        [0x1f, 0x8b] => Some(Format::Gzip),
+        // The second is a skippable frame, with which the output of `pzstd` begins.
+        [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => Some(Format::Zstd),
+        [] | [0x1f] => None,
+        [0x28] | [0x28, 0xb5] | [0x28, 0xb5, 0x2f] => None,
+        [0x50..=0x5f] | [0x50..=0x5f, 0x2a] | [0x50..=0x5f, 0x2a, 0x4d] => None,
+        _ => Some(Format::Plain),
+    }
+}
+
 /// Detects the format. It reads no more bytes than it needs, because a slow input may have no more
 /// for now.
 fn detect(mut source: BufferedSource) -> io::Result<DetectedCodec> {
     let mut head = Vec::new();
-    while [GZIP_MAGIC, ZSTD_MAGIC]
-        .iter()
-        .any(|magic| magic.len() > head.len() && magic.starts_with(&head))
-    {
-        let mut next = [0];
-        match source.read(&mut next) {
-            Ok(0) => break,
-            Ok(_) => head.extend(next),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
+    let format = loop {
+        if let Some(format) = format_of(&head) {
+            break format;
         }
-    }
-    let gzip = head == GZIP_MAGIC;
-    let zstd = head == ZSTD_MAGIC;
+        if source.by_ref().take(1).read_to_end(&mut head)? == 0 {
+            break Format::Plain;
+        }
+    };
+
     let all: BufferedSource = Box::new(Cursor::new(head).chain(source));
-    Ok(if gzip {
-        DetectedCodec::Gzip(Box::new(MultiGzDecoder::new(all)))
-    } else if zstd {
-        DetectedCodec::Zstd(zstd::stream::read::Decoder::with_buffer(all)?)
-    } else {
-        DetectedCodec::Plain(all)
+    Ok(match format {
+        Format::Plain => DetectedCodec::Plain(all),
+        Format::Gzip => DetectedCodec::Gzip(Box::new(MultiGzDecoder::new(all))),
+        Format::Zstd => DetectedCodec::Zstd(zstd::stream::read::Decoder::with_buffer(all)?),
     })
 }
 
@@ -191,9 +201,22 @@ mod tests {
         }
     }
 
+    /// `pzstd` puts such a frame before each part of its output.
+    #[test]
+    fn zstd_may_begin_with_any_skippable_frame() {
+        let lines = lines();
+        for first in 0x50..=0x5f {
+            let stored = [&[first, 0x2a, 0x4d, 0x18, 2, 0, 0, 0, 9, 9], &zst(&lines)[..]].concat();
+            let (content, ended, _) = unpack(stored);
+            ended.unwrap();
+            assert!(content == lines, "{first:#x}");
+        }
+    }
+
     #[test]
     fn what_looks_compressed_only_at_first_is_plain() {
-        for text in [&b""[..], b"\x1f", b"(", b"(\xb5\x2f", b"( v=1\n", b"\x1fa v=1\n"] {
+        for text in [&b""[..], b"\x1f", b"(", b"(\xb5\x2f", b"( v=1\n", b"\x1fa v=1\n", b"P*M v=1"]
+        {
             let (content, ended, _) = unpack(text.to_vec());
             ended.unwrap();
             assert_eq!(content, text);

@@ -98,7 +98,9 @@ fn load(file: &[u8], options: LoadOptions) {
         }));
     });
     // Libraries unpack gzip and zstd, and a few bytes of them can stand for gigabytes.
-    if file.starts_with(b"\x1f\x8b") || file.starts_with(b"\x28\xb5\x2f\xfd") {
+    if let [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, b'*', b'M', 0x18, ..] =
+        file
+    {
         return;
     }
     let source = Source::reader("file", Cursor::new(file.to_vec()));
