@@ -126,6 +126,36 @@ fn a_gateway_that_is_cut_off_accepts_a_revoked_login_for_a_minute_at_most() {
     });
 }
 
+/// Timers stand still while a machine is suspended, so only its wall clock shows the pause.
+#[test]
+fn the_time_of_a_suspend_counts_and_costs_a_connected_gateway_no_request() {
+    const HOUR_MS: i64 = 3_600_000;
+
+    simulated(async {
+        let (mut cluster, client, secret) = start(3, 14_911).await;
+        let gateway = serve(cluster.client().await, GatewayConfig::default()).await;
+        let machine = cluster.last_client_host();
+
+        cluster.set_client_clock(machine, HOUR_MS);
+        assert!(can_read(&gateway, &secret).await);
+
+        for other in OTHERS {
+            cluster.net().partition(host(other), machine);
+            cluster.net().partition(host(other), host(ALONE));
+        }
+        let revoke = async || client.admin().revoke_token("former").await.is_ok();
+        wait_until("the revocation", revoke).await;
+        assert!(can_read(&gateway, &secret).await);
+
+        cluster.set_client_clock(machine, 2 * HOUR_MS);
+        let refusal = read(&gateway, "any", &secret).await;
+        assert_eq!(refusal.status, 503, "{}", refusal.text());
+
+        drop(gateway);
+        cluster.finish().await;
+    });
+}
+
 #[test]
 fn a_gateway_that_starts_without_a_majority_accepts_no_login_until_it_has_one() {
     simulated(async {

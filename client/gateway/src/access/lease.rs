@@ -5,16 +5,18 @@
 //!
 //! - A lease counts from the moment at which its confirmation began. So nobody is admitted later
 //!   than [`LEASE`] after the revocation of their login, or at all after the next start.
+//! - A lease ends by the monotonic clock or by the wall clock, whichever is first. The former stands
+//!   still while the machine is suspended, and the latter can be set back.
 //! - A task renews the lease long before its end, so a request normally only reads the clock.
 //! - A renewal needs no leader unless a change is under way, and it outlasts an election.
 
-use std::{mem::replace, time::Duration};
+use std::{mem::replace, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use quorate_client::Client;
 use tokio::{
-    sync::watch,
-    time::{Instant, sleep, sleep_until, timeout},
+    sync::{Notify, watch},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use tokio_util::task::AbortOnDropHandle;
 
@@ -27,11 +29,33 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 /// The pause after a renewal has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
+/// The moment at which a confirmation began, by both clocks.
+#[derive(Clone, Copy)]
+struct LeaseStart {
+    instant: Instant,
+    wall_ns: u64,
+}
+
+impl LeaseStart {
+    fn now(client: &Client) -> Self {
+        Self { instant: Instant::now(), wall_ns: client.env().clock.wall_ns() }
+    }
+
+    /// Whether a lease that began then still lasts.
+    fn is_recent(self, client: &Client) -> bool {
+        let now = Self::now(client);
+        let by_wall_clock = Duration::from_nanos(now.wall_ns.saturating_sub(self.wall_ns));
+        now.instant - self.instant < LEASE && by_wall_clock < LEASE
+    }
+}
+
 /// The gateway's permission to go by its copy of the tokens and users.
 pub(super) struct LoginLease {
     client: Client,
-    /// The end of the lease.
-    end: watch::Receiver<Instant>,
+    /// The start of the last confirmation that has succeeded.
+    start: watch::Receiver<Option<LeaseStart>>,
+    /// Ends the pause between two renewals, whose timer does not see a step of the wall clock.
+    renew_now: Arc<Notify>,
     _renewal_task: AbortOnDropHandle<()>,
 }
 
@@ -39,22 +63,30 @@ impl LoginLease {
     /// Starts a task that acquires the lease for the copy `known`, and renews it until this value
     /// is dropped.
     pub(super) fn start(client: Client, known: watch::Receiver<Option<TokenCache>>) -> Self {
-        let (publish, end) = watch::channel(Instant::now());
-        let task = tokio::spawn(keep_renewing(client.clone(), known, publish).boxed());
-        Self { client, end, _renewal_task: AbortOnDropHandle::new(task) }
+        let (publish, start) = watch::channel(None);
+        let renew_now = Arc::new(Notify::new());
+        let renewals = keep_renewing(client.clone(), known, publish, Arc::clone(&renew_now));
+        let task = tokio::spawn(renewals.boxed());
+        Self { client, start, renew_now, _renewal_task: AbortOnDropHandle::new(task) }
     }
 
     pub(super) fn is_valid(&self) -> bool {
-        Instant::now() < *self.end.borrow()
+        self.lasts(*self.start.borrow())
+    }
+
+    fn lasts(&self, start: Option<LeaseStart>) -> bool {
+        start.is_some_and(|start| start.is_recent(&self.client))
     }
 
     /// Returns when the lease is valid, or after `limit`.
     pub(super) async fn wait(&self, limit: Duration) {
-        let mut end = self.end.clone();
+        self.renew_now.notify_waiters();
+
+        let mut start = self.start.clone();
         let renewed = async {
             // An idle client dials missing nodes seldom, and this call makes it dial them now.
             let _ = self.client.connected(limit).await;
-            let _ = end.wait_for(|end| Instant::now() < *end).await;
+            let _ = start.wait_for(|start| self.lasts(*start)).await;
         };
         let _ = timeout(limit, renewed).await;
     }
@@ -64,7 +96,8 @@ impl LoginLease {
 async fn keep_renewing(
     client: Client,
     mut known: watch::Receiver<Option<TokenCache>>,
-    end: watch::Sender<Instant>,
+    start: watch::Sender<Option<LeaseStart>>,
+    renew_now: Arc<Notify>,
 ) {
     // A cluster that is starting has no majority yet, which is no reason for a warning.
     let mut warn_at = Instant::now() + LEASE;
@@ -72,15 +105,18 @@ async fn keep_renewing(
     let _ = known.wait_for(Option::is_some).await;
 
     loop {
-        let begun = Instant::now();
+        let begun = LeaseStart::now(&client);
         match confirm(&client, &mut known).await {
             Ok(()) => {
-                end.send_replace(begun + LEASE);
-                warn_at = begun + LEASE;
+                start.send_replace(Some(begun));
+                warn_at = begun.instant + LEASE;
                 if replace(&mut has_warned, false) {
                     tracing::info!("a majority has confirmed the gateway's logins again");
                 }
-                sleep_until(begun + RENEWAL_INTERVAL).await;
+                let woken = renew_now.notified();
+                if begun.is_recent(&client) {
+                    let _ = timeout_at(begun.instant + RENEWAL_INTERVAL, woken).await;
+                }
             }
             Err(error) => {
                 if Instant::now() >= warn_at && !replace(&mut has_warned, true) {
