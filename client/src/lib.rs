@@ -103,6 +103,10 @@ pub use quorate_derive::{FromRow, ToPoint};
 pub use quorate_protocol::{batch::Batch, consistency::Level, point::Point};
 // The items of other crates that appear in signatures, so that an application needs no dependency
 // of its own for them.
+/// The version of `metrics` to which the client reports. A recorder that was built for another
+/// version gets none of the client's metrics.
+#[doc(no_inline)]
+pub use metrics;
 #[doc(no_inline)]
 pub use {
     bytes::Bytes,

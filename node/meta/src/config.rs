@@ -148,6 +148,8 @@ impl MetaConfig {
             allow_log_reversion: Some(true),
             // `ElectionTimer` switches elections on.
             enable_elect: false,
+            // The protocol has no message for a pre-vote, and openraft may change its default.
+            enable_pre_vote: Some(false),
             // A former leader would campaign before openraft has published its state. On a full
             // disk it would never get that far, and no read could confirm the map.
             enable_leader_restore: Some(false),

@@ -20,9 +20,6 @@ use mimalloc::MiMalloc;
 
 /// The largest block that comes from mimalloc.
 const SMALL_BYTES: usize = 1 << 10;
-/// Every block of mimalloc has this alignment. Asking for it takes a slower path, which often takes
-/// a larger block.
-const ALWAYS_ALIGNED: usize = size_of::<usize>();
 /// How long a thread for blocking work waits for more. Tokio gives jobs to these threads in turn,
 /// so with a longer wait the few jobs of an idle node would keep all threads of the last burst, and
 /// their memory.
@@ -49,15 +46,7 @@ pub struct Allocator;
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        unsafe {
-            if !is_small(layout) {
-                System.alloc(layout)
-            } else if layout.align() <= ALWAYS_ALIGNED {
-                libmimalloc_sys::mi_malloc(layout.size()).cast()
-            } else {
-                MiMalloc.alloc(layout)
-            }
-        }
+        unsafe { if is_small(layout) { MiMalloc.alloc(layout) } else { System.alloc(layout) } }
     }
 
     #[inline]
@@ -107,26 +96,10 @@ const fn is_small(layout: Layout) -> bool {
     layout.size() <= SMALL_BYTES
 }
 
-/// Prepares the system's allocator and the kernel. This must be called before a second thread
-/// allocates.
+/// Prepares the system's allocator. This must be called before a second thread allocates.
 pub fn prepare() {
     // Each arena keeps its own free memory, and only the first one returns all of it on request.
     glibc::set_arenas(thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4)));
-    refuse_huge_pages();
-}
-
-/// Where transparent huge pages are `always` on, each of the allocators' regions would take 2 MiB,
-/// and triple an idle node.
-#[allow(unsafe_code)]
-fn refuse_huge_pages() {
-    // SAFETY: the call takes no pointer. If the kernel refuses it, the process keeps its huge
-    // pages.
-    #[cfg(target_os = "linux")]
-    unsafe {
-        let yes: libc::c_ulong = 1;
-        let unused: libc::c_ulong = 0;
-        libc::prctl(libc::PR_SET_THP_DISABLE, yes, unused, unused, unused);
-    }
 }
 
 /// Returns the free memory now, and asks the runtime's threads to give up their free pages.
@@ -152,7 +125,7 @@ pub(crate) fn before_sleep() {
 fn collect(now: bool) {
     // SAFETY: any thread may call this function at any time. It touches only memory that is not
     // allocated.
-    unsafe { libmimalloc_sys::mi_collect(now) }
+    unsafe { mimalloc::sys::mi_collect(now) }
 }
 
 /// Starts a thread that returns free memory whenever the process uses more than two thirds of its
