@@ -25,7 +25,7 @@ use quorate_client::{Batch, Client, Point, WriteOptions};
 /// The number of rows in a batch.
 const BATCH_ROWS: usize = 10_000;
 /// How long a write is retried while the cluster is down.
-const RETRY_FOR: Duration = Duration::from_secs(3_600);
+const RETRY_FOR: Duration = Duration::from_hours(1);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {

@@ -19,7 +19,7 @@ pub use quorate_transport::{
 
 /// A duration that is longer than any process runs. Unlike [`Duration::MAX`], it can be added to a
 /// time without overflow.
-pub(crate) const FOREVER: Duration = Duration::from_secs(30 * 365 * 86_400);
+pub(crate) const FOREVER: Duration = Duration::from_hours(30 * 365 * 24);
 
 /// The deadline for a timeout that the application has chosen.
 pub(crate) fn deadline_in(timeout: Duration) -> Instant {

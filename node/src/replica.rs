@@ -39,7 +39,7 @@ use crate::{
 
 /// How often the ledger and the versions are saved while a start could recover them from the
 /// journal.
-pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(600);
+pub(crate) const SAVE_INTERVAL: Duration = Duration::from_mins(10);
 
 /// The entry point for all data that this node stores in its shards.
 pub(crate) struct LocalReplicas {

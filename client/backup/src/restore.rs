@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// [`Restore::expiring`] looks this far ahead.
-const EXPIRY_HORIZON: Duration = Duration::from_secs(24 * 3600);
+const EXPIRY_HORIZON: Duration = Duration::from_hours(24);
 /// Each command that marks shards as loaded costs the nodes time for every shard of the cluster. So
 /// shards are marked in about this many batches, and also whenever [`MARK_AFTER`] has passed since
 /// the last batch.

@@ -62,9 +62,7 @@ fn saturating_i64(ns: impl TryInto<i64>) -> i64 {
 /// Returns the text of an error, truncated to the length that a `Progress` record can store.
 fn truncated_error(error: &impl ToString) -> String {
     let mut text = error.to_string();
-    text.truncate(
-        (0..=Progress::MAX_ERROR).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0),
-    );
+    text.truncate(text.floor_char_boundary(Progress::MAX_ERROR));
     text
 }
 

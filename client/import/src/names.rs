@@ -41,16 +41,14 @@ pub(crate) fn fix_label(name: &str) -> String {
     let mut fixed =
         name.chars().map(fix).collect::<String>().replace(RESTORING, &RESTORING.replace('@', "_"));
     if fixed.len() > name::MAX_BYTES {
-        fixed.truncate(
-            (0..=TRUNCATED_NAME_BYTES).rfind(|at| fixed.is_char_boundary(*at)).unwrap_or(0),
-        );
+        fixed.truncate(fixed.floor_char_boundary(TRUNCATED_NAME_BYTES));
     }
     if fixed.is_empty() { "_".to_owned() } else { fixed }
 }
 
 pub(crate) fn fix_measurement(name: &str) -> String {
     // Only ASCII is replaced, so the result is UTF-8.
-    String::from_utf8_lossy(&fix_measurement_bytes(name.as_bytes())).into_owned()
+    String::from_utf8_lossy_owned(fix_measurement_bytes(name.as_bytes()))
 }
 
 pub(crate) fn fix_measurement_bytes(name: &[u8]) -> Vec<u8> {
@@ -58,7 +56,7 @@ pub(crate) fn fix_measurement_bytes(name: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn fix_field(name: &str) -> String {
-    String::from_utf8_lossy(&fix(name.as_bytes(), b"\t\0", b",= ")).into_owned()
+    String::from_utf8_lossy_owned(fix(name.as_bytes(), b"\t\0", b",= "))
 }
 
 /// Turns a tag key or tag value into one that Quorate allows. It need not be UTF-8.

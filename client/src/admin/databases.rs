@@ -32,7 +32,7 @@ const FIRST_POLICY: &str = "autogen";
 ///
 /// use quorate_client::admin::PolicyOptions;
 ///
-/// let week = PolicyOptions::default().retention(Duration::from_secs(7 * 86_400)).replication(2);
+/// let week = PolicyOptions::default().retention(Duration::from_hours(7 * 24)).replication(2);
 /// assert_eq!(week.replication, Some(2));
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -156,7 +156,7 @@ impl Admin<'_> {
     ///
     /// use quorate_client::admin::PolicyOptions;
     ///
-    /// let options = PolicyOptions::default().retention(Duration::from_secs(30 * 86_400));
+    /// let options = PolicyOptions::default().retention(Duration::from_hours(30 * 24));
     /// client.admin().create_database_with("metrics", &options).await?;
     /// # Ok(())
     /// # }

@@ -28,7 +28,7 @@ use crate::{concurrent::concurrently, error::Error, lookup};
 /// How long a node may take to show that it is up.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node may work on one request. A node that falls silent is given up much earlier.
-const MEASURE_TIMEOUT: Duration = Duration::from_secs(600);
+const MEASURE_TIMEOUT: Duration = Duration::from_mins(10);
 /// The maximum number of shards in one request, and of concurrent requests.
 const SHARDS_PER_REQUEST: usize = 32;
 const MAX_CONCURRENT_REQUESTS: usize = 4;

@@ -11,7 +11,7 @@ use quorate_memory::MutexExt;
 use quorate_transport::env::Env;
 use tokio::time::Instant;
 
-const SEED_LIFETIME: Duration = Duration::from_secs(3_600);
+const SEED_LIFETIME: Duration = Duration::from_hours(1);
 
 /// The current seed, and when it was generated.
 #[derive(Default)]

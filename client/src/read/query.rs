@@ -341,7 +341,7 @@ impl QueryBuilder {
     ///
     /// use quorate_client::Query;
     ///
-    /// let hour_ago = SystemTime::now() - Duration::from_secs(3_600);
+    /// let hour_ago = SystemTime::now() - Duration::from_hours(1);
     /// assert!(Query::builder("metrics").between(hour_ago..).build().is_ok());
     /// ```
     pub fn between<T: Clone + Into<SystemTime>>(self, times: impl RangeBounds<T>) -> Self {

@@ -474,7 +474,7 @@ impl std::fmt::Display for SpoolOwner {
 
 fn read_all(file: &dyn DiskFile) -> io::Result<String> {
     // A valid identity file is short, so the read can be bounded.
-    Ok(String::from_utf8_lossy(&read_bytes(file, 64 << 10)?).into_owned())
+    Ok(String::from_utf8_lossy_owned(read_bytes(file, 64 << 10)?))
 }
 
 fn read_bytes(file: &dyn DiskFile, most: usize) -> io::Result<Vec<u8>> {

@@ -66,6 +66,5 @@ pub(super) fn decode(text: &[u8]) -> Option<(Vec<Arc<str>>, usize)> {
 pub(super) fn comment(reason: &str, limit: usize) -> String {
     // An unbalanced quote could turn the following lines into part of a string.
     let reason = reason.replace('"', "'").replace(['\n', '\r', '\\'], " ");
-    let end = (0..=limit.min(reason.len())).rfind(|end| reason.is_char_boundary(*end));
-    format!("# {}\n", reason.get(..end.unwrap_or(0)).unwrap_or_default())
+    format!("# {}\n", &reason[..reason.floor_char_boundary(limit)])
 }

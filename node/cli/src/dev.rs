@@ -45,7 +45,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two checks of the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between two checks of the certificates, for a cluster that runs for months.
-const RENEW_INTERVAL: Duration = Duration::from_secs(86_400);
+const RENEW_INTERVAL: Duration = Duration::from_hours(24);
 
 const EXAMPLES: &str = "\
 Examples:

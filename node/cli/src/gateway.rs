@@ -35,7 +35,7 @@ const FIRST_NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time for a stop, beside that for requests and their copies.
 const STOP_MARGIN: Duration = Duration::from_secs(2);
 /// A timeout that stands for waiting without a limit.
-const NO_TIME_LIMIT: Duration = Duration::from_secs(365 * 86_400);
+const NO_TIME_LIMIT: Duration = Duration::from_hours(365 * 24);
 
 const EXAMPLES: &str = "\
 On this machine, for senders on this machine:

@@ -49,7 +49,6 @@ use quorate_client::{Client, Env};
 use quorate_node::{NodeConfig, tools::Inventory};
 use quorate_segment::disk::{self, SystemDisk};
 use quorate_transport::local_node::LocalNode;
-use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -268,9 +267,12 @@ impl HostDirectory {
             let fail = Fail::failed(format!("cannot use {}: {error}", self.dir.display()));
             if is_closed { fail.help("use sudo") } else { fail }
         })?;
-        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|error| {
-            Fail::failed(format!("another command is setting up {} ({error})", self.dir.display()))
-                .help("wait for that command to end")
+        lock.try_lock().map_err(|error| match error {
+            fs::TryLockError::WouldBlock => {
+                Fail::failed(format!("another command is setting up {}", self.dir.display()))
+                    .help("wait for that command to end")
+            }
+            fs::TryLockError::Error(error) => unusable(&self.dir)(error),
         })?;
         Ok(lock)
     }

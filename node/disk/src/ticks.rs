@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 /// A longer period could overflow the clock.
-const MAX_PERIOD: Duration = Duration::from_secs(30 * 365 * 86_400);
+const MAX_PERIOD: Duration = Duration::from_hours(30 * 365 * 24);
 
 /// The origin that the timers of one node share.
 #[derive(Clone, Copy, Debug)]

@@ -61,8 +61,8 @@ const MAX_ANSWER_BYTES: usize = 256 << 20;
 const MAX_CONCURRENT: usize = 2;
 /// How often every shard is compared as a whole, and how soon that is tried again if no owner could
 /// be compared.
-const FULL_COMPARISON_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
-const FULL_COMPARISON_RETRY: Duration = Duration::from_secs(3600);
+const FULL_COMPARISON_INTERVAL: Duration = Duration::from_hours(7 * 24);
+const FULL_COMPARISON_RETRY: Duration = Duration::from_hours(1);
 /// The comparison after a dense pass waits this long for the dense passes of the other owners,
 /// which store their digests.
 const DELAY_AFTER_DENSE_PASS: Duration = Duration::from_secs(120);

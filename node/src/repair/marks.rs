@@ -49,11 +49,11 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failed attempt doubles from the first value to the second.
 const MIN_BACKOFF: Duration = Duration::from_secs(10);
-const MAX_BACKOFF: Duration = Duration::from_secs(600);
+const MAX_BACKOFF: Duration = Duration::from_mins(10);
 /// How long another node may take to store a mark.
 const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout and the largest size of one owner's digest, which has a single bucket.
-const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
+const DIGEST_TIMEOUT: Duration = Duration::from_mins(10);
 const ANSWER_BYTES: usize = 1024;
 
 /// The last attempt to end a mark.

@@ -35,7 +35,7 @@ use crate::{context::peer_health::PeerCondition, executor::Stopped, shard::Bucke
 
 /// The base timeout of one request for digests. It is long because the other owner reads the whole
 /// region.
-const COMPARE_TIMEOUT: Duration = Duration::from_secs(600);
+const COMPARE_TIMEOUT: Duration = Duration::from_mins(10);
 /// The number of rows that the other owner is assumed to read per second. The timeout of a request
 /// for digests grows by the time needed to read that owner's whole copy at this speed.
 const ROWS_PER_SECOND: u64 = 20_000;

@@ -36,7 +36,7 @@ use crate::marks::MarkReason;
 
 /// How long an owner may take to read its copy. It reads at a low priority, and a shard may have
 /// many gigabytes.
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
+const VERIFY_TIMEOUT: Duration = Duration::from_hours(6);
 /// The timeout and the largest size of an owner's list of repair marks.
 const MARKS_TIMEOUT: Duration = Duration::from_secs(10);
 const MARKS_BYTES: usize = 16 << 20;

@@ -10,7 +10,7 @@ const HISTORY_FILE: &str = "running";
 /// The file that records when the node last stopped in order to be restarted.
 const RESTARTED_FILE: &str = "restarted";
 /// The node stops in order to be restarted at most once in this time.
-const RESTART_INTERVAL: Duration = Duration::from_secs(600);
+const RESTART_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Records a start, and logs if the last process has not stopped cleanly.
 pub(crate) fn begin(data: &DataDir) {

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// An attempt to free space may read all hints. After one that fails, the pause doubles from the
 /// first value to the second.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
-const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
+const LONGEST_PAUSE: Duration = Duration::from_hours(1);
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(cx: Arc<NodeContext>, handoff: Arc<Handoff>, marks: Arc<Marks>) {

@@ -10,7 +10,7 @@ use std::{collections::VecDeque, sync::Mutex, time::Duration};
 use quorate_memory::MutexExt;
 use tokio::time::Instant;
 
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(3_600);
+const SAMPLE_INTERVAL: Duration = Duration::from_hours(1);
 /// The numbers of samples that are kept, that count as recent, and that a prediction needs.
 const MAX_SAMPLES: usize = 14 * 24;
 const RECENT_SAMPLES: usize = 24;

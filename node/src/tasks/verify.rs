@@ -18,7 +18,7 @@ use crate::{
 
 /// The longest sleep between two passes before the clock is read again, because the clock may be
 /// set.
-const POLL_INTERVAL: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(cx: Arc<NodeContext>, shards: ShardStore) {

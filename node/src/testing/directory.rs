@@ -15,10 +15,6 @@ use std::{
 };
 
 use quorate_transport::env::Env;
-use rustix::{
-    fs::{FlockOperation, flock},
-    io::Errno,
-};
 
 use super::ClusterError;
 
@@ -81,9 +77,9 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened?,
     };
-    match flock(&directory, FlockOperation::NonBlockingLockExclusive) {
+    match directory.try_lock() {
         Ok(()) if !path.exists() => Ok(None),
-        Err(Errno::WOULDBLOCK) => Ok(None),
+        Err(fs::TryLockError::WouldBlock) => Ok(None),
         // This file system cannot lock directories, so no other process can take this one for
         // abandoned.
         Ok(()) | Err(_) => Ok(Some(directory)),
@@ -100,7 +96,7 @@ fn remove_abandoned(parent: &Path) {
         }
         // A directory that cannot be opened or removed belongs to another user.
         let Ok(directory) = File::open(entry.path()) else { continue };
-        if flock(&directory, FlockOperation::NonBlockingLockExclusive).is_ok() {
+        if directory.try_lock().is_ok() {
             let _ = fs::remove_dir_all(entry.path());
         }
     }

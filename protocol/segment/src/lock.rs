@@ -65,18 +65,14 @@ impl Lock {
     /// # Errors
     /// If the operating system refuses, for example because the file system has no locks.
     pub fn of(file: File, sharing: Sharing) -> io::Result<Option<Self>> {
-        use rustix::{
-            fs::{FlockOperation, flock},
-            io::Errno,
+        let locked = match sharing {
+            Sharing::Exclusive => file.try_lock(),
+            Sharing::Shared => file.try_lock_shared(),
         };
-        let operation = match sharing {
-            Sharing::Exclusive => FlockOperation::NonBlockingLockExclusive,
-            Sharing::Shared => FlockOperation::NonBlockingLockShared,
-        };
-        match flock(&file, operation) {
+        match locked {
             Ok(()) => Ok(Some(Self { file })),
-            Err(Errno::WOULDBLOCK) => Ok(None),
-            Err(error) => Err(error.into()),
+            Err(std::fs::TryLockError::WouldBlock) => Ok(None),
+            Err(std::fs::TryLockError::Error(error)) => Err(error),
         }
     }
 
@@ -92,7 +88,7 @@ impl Drop for Lock {
     /// Closing is not enough: a process that another thread is starting has a copy of every open
     /// file until it runs its program, and the lock lasts as long as any copy.
     fn drop(&mut self) {
-        let _ = rustix::fs::flock(&self.file, rustix::fs::FlockOperation::Unlock);
+        let _ = self.file.unlock();
     }
 }
 

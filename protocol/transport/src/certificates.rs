@@ -22,7 +22,7 @@ const MIN_POLL: Duration = Duration::from_millis(100);
 /// milliseconds.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
 /// Interval between warnings that a certificate expires soon.
-const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
+const WARN_EVERY: Duration = Duration::from_hours(24);
 
 /// Checks the directory periodically and whenever `check_now` is notified, and passes new
 /// credentials to `apply`. Runs until the future is dropped.

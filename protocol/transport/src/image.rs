@@ -35,7 +35,7 @@ const PIECES_IN_FLIGHT: usize = 4;
 const PIECE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a node may take to verify a file at low priority. A node that has died is noticed much
 /// sooner.
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(3600);
+const VERIFY_TIMEOUT: Duration = Duration::from_hours(1);
 /// The first and the longest pause before a busy node is asked again. It grows, because each
 /// attempt sends the payload.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);

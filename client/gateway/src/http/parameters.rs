@@ -111,8 +111,7 @@ fn decode(text: &str) -> String {
         }
     }
 
-    String::from_utf8(bytes)
-        .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
+    String::from_utf8_lossy_owned(bytes)
 }
 
 /// The length of a text after it is decoded, if its encoding is valid.

@@ -41,10 +41,10 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// be in the middle of a renewal.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often the warning is repeated that the certificate expires soon.
-const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_hours(24);
 /// The minimum time between two log messages about failed handshakes. The metric counts every
 /// failure.
-const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(600);
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_mins(10);
 /// The first byte of a TLS connection. No HTTP method begins with it.
 const TLS_HANDSHAKE_BYTE: u8 = 22;
 /// The `Retry-After` value, in seconds, for a client that sent plain HTTP to the TLS port. An

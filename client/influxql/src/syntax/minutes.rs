@@ -13,7 +13,7 @@ use super::{
 };
 
 /// InfluxDB's shortest retention, and its shortest shard duration.
-pub(crate) const INFLUXDB_MIN_DURATION: Duration = Duration::from_secs(3_600);
+pub(crate) const INFLUXDB_MIN_DURATION: Duration = Duration::from_hours(1);
 
 /// Whether a duration is written as a number with the unit `m`.
 pub(super) fn is_in_minutes(text: &str) -> bool {

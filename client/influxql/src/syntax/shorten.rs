@@ -30,8 +30,7 @@ impl Write for HeadAndTail {
             if self.head.len() < KEPT_END_BYTES { &mut self.head } else { &mut self.tail }
                 .push(character);
             if self.tail.len() > 2 * KEPT_END_BYTES {
-                let start = (KEPT_END_BYTES..).find(|at| self.tail.is_char_boundary(*at));
-                self.tail.drain(..start.unwrap_or(0));
+                self.tail.drain(..self.tail.ceil_char_boundary(KEPT_END_BYTES));
                 self.is_cut = true;
             }
         }

@@ -20,7 +20,7 @@ pub(super) const ADMIN: &str = "admin";
 const CLUSTER_NAME: &str = "dev";
 /// A certificate is renewed this long before it expires, which is well before nodes and clients
 /// warn about it.
-const RENEW_BEFORE: Duration = Duration::from_secs(90 * 86_400);
+const RENEW_BEFORE: Duration = Duration::from_hours(90 * 24);
 
 /// Makes sure that the CA, the first `nodes` nodes and the client have valid certificates.
 pub(super) fn ensure(pki: &Path, nodes: usize, now: UnixTime) -> Result<(), Fail> {

@@ -18,7 +18,7 @@ use quorate_node::tools::DataDir;
 use quorate_segment::disk::SystemDisk;
 
 /// Timeout for one node to retry or drop its hints.
-const ACTION_TIMEOUT: Duration = Duration::from_secs(3600);
+const ACTION_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// The hint queues that a command line selects.
 pub(super) struct SelectedHintQueues {

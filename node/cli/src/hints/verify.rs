@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Timeout for the check of one node.
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(3600);
+const VERIFY_TIMEOUT: Duration = Duration::from_hours(1);
 
 const ABOUT: &str = "\
 Reads all files of the hint queues: the records, the counters, the quarantine and the repair marks. It

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Timeout for one owner to compute the digests of one shard.
-const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
+const DIGEST_TIMEOUT: Duration = Duration::from_mins(10);
 /// Number of retries while owners differ, and the pause before each retry.
 const RETRIES: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(700);

@@ -31,7 +31,7 @@ use quorate_node_shard::verify_dir;
 use quorate_segment::disk::SystemDisk;
 
 /// Timeout for one node to check one shard.
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(3600);
+const VERIFY_TIMEOUT: Duration = Duration::from_hours(1);
 
 const ABOUT: &str = "\
 Reads all stored data of the shards and checks it: checksums, the order of rows, the statistics of

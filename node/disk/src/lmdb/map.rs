@@ -321,7 +321,7 @@ mod tests {
         assert!(env.prefetch_if_cold());
 
         // The further requests of the same query do not ask for the pages again.
-        let soon = Instant::now() + Duration::from_secs(3600);
+        let soon = Instant::now() + Duration::from_hours(1);
         env.map.cache.locked().found_cold = Some(soon);
         assert!(env.prefetch_if_cold());
         assert_eq!(env.map.cache.locked().found_cold, Some(soon));

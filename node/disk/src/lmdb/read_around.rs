@@ -30,7 +30,7 @@ const STREAK_LOOKUPS: u32 = 256;
 const STREAK_DURATION: Duration = Duration::from_secs(1);
 /// Lookups report their pages for this long after one has waited for the disk. A file that stays
 /// cached does not pay for that.
-const REPORT_DURATION: Duration = Duration::from_secs(600);
+const REPORT_DURATION: Duration = Duration::from_mins(10);
 
 /// The switch of one map.
 #[derive(Default)]

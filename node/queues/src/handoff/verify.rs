@@ -495,8 +495,7 @@ fn ends_well(file: &dyn DiskFile, header: &Header, record: &Record, end: u64) ->
 fn problem(report: &mut QueueVerified, mut text: String) {
     report.found += 1;
     if report.problems.len() < MAX_PROBLEMS {
-        let end = (0..=MAX_DETAIL.min(text.len())).rev().find(|at| text.is_char_boundary(*at));
-        text.truncate(end.unwrap_or(0));
+        text.truncate(text.floor_char_boundary(MAX_DETAIL));
         report.problems.push(text);
     }
 }

@@ -41,7 +41,7 @@ pub(crate) const MAX_COPY_ROUNDS: usize = 8;
 /// After a purge, the next purge of the shard waits for this many times as long as it took. A
 /// stream of deletions thus shares few rewrites, however large the shard is.
 const REST_FACTOR: u32 = 4;
-const MAX_REST: Duration = Duration::from_secs(600);
+const MAX_REST: Duration = Duration::from_mins(10);
 /// The minimum wait after a failure, such as a full disk.
 const REST_AFTER_FAILURE: Duration = Duration::from_secs(60);
 

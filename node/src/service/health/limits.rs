@@ -19,7 +19,7 @@ use crate::{limits::ServerLimits, meta::NearlyFull, notice::notice, service::Nod
 const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a count is considered to be growing after it has risen. That is longer than the period
 /// of a daily job.
-const GROWTH_WINDOW: Duration = Duration::from_secs(25 * 3_600);
+const GROWTH_WINDOW: Duration = Duration::from_hours(25);
 
 /// The last measurement.
 #[derive(Default)]

@@ -38,9 +38,7 @@ impl NodeServices {
 pub fn verified(report: VerifyReport) -> Verified {
     let problem = |problem: crate::shard::Problem| {
         let mut detail = problem.detail;
-        let end =
-            (0..=MAX_DETAIL_BYTES.min(detail.len())).rev().find(|at| detail.is_char_boundary(*at));
-        detail.truncate(end.unwrap_or(0));
+        detail.truncate(detail.floor_char_boundary(MAX_DETAIL_BYTES));
         ShardProblem { kind: problem.kind.name().to_owned(), detail }
     };
     Verified {

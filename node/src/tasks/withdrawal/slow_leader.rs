@@ -31,7 +31,7 @@ const MAX_SLOW_TIME: Duration = Duration::from_secs(1);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The shortest time between two handovers of this node, and the longest pause of any kind.
 const MIN_HANDOVER_INTERVAL: Duration = Duration::from_secs(15);
-const LONGEST_PAUSE: Duration = Duration::from_secs(3_600);
+const LONGEST_PAUSE: Duration = Duration::from_hours(1);
 
 /// How long the disk or the link has been slow recently, as a leaky bucket.
 #[derive(Default)]

@@ -22,6 +22,6 @@ pub struct CertificatesConfig {
 
 impl Default for CertificatesConfig {
     fn default() -> Self {
-        Self { poll: Duration::from_secs(30), warn_before: Duration::from_secs(30 * 24 * 3600) }
+        Self { poll: Duration::from_secs(30), warn_before: Duration::from_hours(30 * 24) }
     }
 }

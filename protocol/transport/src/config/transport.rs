@@ -23,7 +23,7 @@ const MIN_STRANGER_WINDOW: u32 = 4 << 10;
 const MIN_STREAM_WINDOW: u32 = 64 << 10;
 /// Longer than any process runs; unlike [`Duration::MAX`], it can be multiplied and added to a
 /// time.
-const FOREVER: Duration = Duration::from_secs(30 * 365 * 86_400);
+const FOREVER: Duration = Duration::from_hours(30 * 365 * 24);
 /// The shortest interval of a timer that repeats.
 const MIN_TIMER_INTERVAL: Duration = Duration::from_millis(1);
 /// QUIC multiplies the round trip time by large factors when it backs off.
@@ -42,8 +42,8 @@ const MAX_QUIET_PAUSE: Duration = Duration::from_secs(25);
 const QUIET_IDLE_OFFER: Duration = Duration::from_secs(60);
 /// How often a connection looks whether its path carries larger packets by now. Each search costs
 /// tens of kilobytes.
-const MTU_SEARCH_EVERY: Duration = Duration::from_secs(600);
-const QUIET_MTU_SEARCH_EVERY: Duration = Duration::from_secs(86_400);
+const MTU_SEARCH_EVERY: Duration = Duration::from_mins(10);
+const QUIET_MTU_SEARCH_EVERY: Duration = Duration::from_hours(24);
 
 /// Settings of connections. The two sides may have different ones. The longest duration means no
 /// limit.

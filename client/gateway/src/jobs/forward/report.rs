@@ -16,7 +16,7 @@ use crate::jobs::truncated_error;
 
 /// How long a past incident stays in the status. The nodes show their notice about dropped batches
 /// for the same time.
-const SHOWN_FOR: Duration = Duration::from_secs(600);
+const SHOWN_FOR: Duration = Duration::from_mins(10);
 
 /// A loss for which no destination is to blame.
 #[derive(Clone, Copy, PartialEq, Eq)]

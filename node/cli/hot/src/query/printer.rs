@@ -133,7 +133,7 @@ impl Printer {
                 None => {
                     let mut text = Vec::new();
                     write_time(&mut text, times[row], chunk.series.zone);
-                    String::from_utf8_lossy(&text).into_owned()
+                    String::from_utf8_lossy_owned(text)
                 }
             });
             let values =

@@ -70,7 +70,7 @@ impl Zone {
     pub fn date(self, time: i64) -> String {
         let mut text = Vec::new();
         quorate_influxql::format::write_time(&mut text, time, Some(self.0));
-        String::from_utf8_lossy(&text).into_owned()
+        String::from_utf8_lossy_owned(text)
     }
 }
 

@@ -20,7 +20,7 @@ use super::{
 };
 
 /// Work that InfluxDB does less often than this counts as paused.
-const LONGEST_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+const LONGEST_INTERVAL: Duration = Duration::from_hours(24);
 /// The span of all timestamps.
 const FOREVER: Duration = Duration::from_nanos(u64::MAX);
 

@@ -45,7 +45,7 @@ const MEMBER_BYTES: usize = 192;
 /// The memory of an empty union, apart from its question.
 const UNION_BYTES: usize = 1 << 10;
 /// The time after which an unused union is forgotten. Many dashboards are opened about once a day.
-const UNUSED_LIFETIME: Duration = Duration::from_secs(4 * 86_400);
+const UNUSED_LIFETIME: Duration = Duration::from_hours(4 * 24);
 
 /// How far the names of a shard have been listed.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
