@@ -172,7 +172,8 @@ fn every_command_and_flag_in_the_manual_exists() {
 }
 
 /// The pages with blocks that list independent examples, and how many such blocks each has.
-const LISTS_OF_EXAMPLES: [(&str, usize); 11] = [
+const LISTS_OF_EXAMPLES: [(&str, usize); 12] = [
+    ("docs/migrating/exports.md", 1),
     ("docs/operating/damaged-files.md", 1),
     ("docs/operating/deleting.md", 2),
     ("docs/operating/hints.md", 1),
@@ -182,7 +183,7 @@ const LISTS_OF_EXAMPLES: [(&str, usize); 11] = [
     ("docs/operating/nodes.md", 2),
     ("docs/operating/repair.md", 1),
     ("docs/start/local-cluster.md", 1),
-    ("docs/using/loading-files.md", 3),
+    ("docs/using/loading-files.md", 2),
     ("docs/using/querying.md", 3),
 ];
 

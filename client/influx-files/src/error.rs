@@ -181,7 +181,7 @@ impl Error {
             ],
             Self::OtherVersion { version: 2, .. } => &[
                 "an import with --recover-shards reads the shards in its directory engine, as \
-                 docs/start/from-influxdb-2.md describes",
+                 docs/migrating/from-influxdb-2.md describes",
                 "or import from the URL of a running InfluxDB 2, with a token as the password \
                  ('influx restore' loads a backup into a server)",
             ],

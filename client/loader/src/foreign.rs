@@ -115,17 +115,17 @@ impl ForeignFileKind {
         let influx1_advice = |what: &str, directory: &str| {
             format!(
                 "it holds {what}; run 'quorate import influx DIR', where DIR is the directory with {directory}; \
-                 the manual has the steps in docs/using/from-influxdb.md#without-a-running-influxdb"
+                 the manual has the steps in docs/migrating/influxdb-files.md"
             )
         };
 
         match self {
             Self::Influx2Data => "it holds data files of InfluxDB 2; run 'quorate import influx DIR --recover-shards --dry-run', \
-                                  where DIR is the directory engine; the manual has the steps in docs/start/from-influxdb-2.md"
+                                  where DIR is the directory engine; the manual has the steps in docs/migrating/from-influxdb-2.md"
                 .to_owned(),
             Self::Influx2Backup => "it holds a backup of InfluxDB 2, which only InfluxDB reads; load it into a temporary InfluxDB 2 \
                                     with 'influx restore DIR', and then run 'quorate import influx URL'; the manual has the steps in \
-                                    docs/using/from-influxdb.md#from-influxdb-2"
+                                    docs/migrating/from-influxdb-2.md#a-running-server-or-a-backup"
                 .to_owned(),
             Self::PortableBackup => influx1_advice("a backup of InfluxDB", "its .manifest file"),
             Self::LegacyBackup => influx1_advice("a backup of InfluxDB", "its file meta.00"),

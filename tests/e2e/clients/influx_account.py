@@ -21,7 +21,7 @@ START = 1_699_833_600 * SECOND
 DAY = WEEK // 7
 ENTITIES = 30
 BUCKET = "0123456789abcdef"
-RECIPE = Path(__file__).parents[3] / "docs/start/from-influxdb-2.md"
+RECIPE = Path(__file__).parents[3] / "docs/migrating/from-influxdb-2.md"
 
 
 def week(number: int) -> bytes:

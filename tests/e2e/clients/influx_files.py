@@ -19,7 +19,7 @@ from influx_import import EXACT, WEEK, assert_has, quorate
 from influxd import PATIENCE_S, Influxd, influxd
 
 LINES = b"".join(b"room,floor=%d t=%d.5 %d\n" % (n % 2, n, n * WEEK // 10) for n in range(20))
-CHANGING = Path(__file__).resolve().parents[3] / "docs/start/changing-the-image.md"
+GOING_BACK = Path(__file__).resolve().parents[3] / "docs/migrating/going-back.md"
 LACKING = re.compile("SHOW (DIAGNOSTICS|SHARD GROUPS|SHARDS|CONTINUOUS QUERIES|USERS|GRANTS|SUBSCRIPTIONS)")
 
 
@@ -101,7 +101,7 @@ def going_back_keeps_every_point(server: Influxd, root: Path) -> None:
     text = rb"open\" 1" + b"\n\n# no comment\nm v=1 1\n" * 60 + rb"a=\"b\\"
     lines = EXACT + b"".join(b'notice,size=3",door=a\\ "b n=%di,s\\"="",text="%s" %d\n' % (n, text, n) for n in range(1_500))
     quorate("write", "back", "--create", "--encoding", "bytes", lines=lines)
-    section = CHANGING.read_text().split("## Going back")[1].split("\n## ")[0]
+    section = GOING_BACK.read_text().split("## Copying the newer points")[1].split("\n## ")[0]
     export, write = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[:2]
     export = re.sub(r".* quorate export metrics (.*) --from \S+", r'"$QUORATE" export back \1', export)
     write = write.replace("http://localhost:8086", server.url).replace("db=metrics", "db=back")

@@ -1,4 +1,4 @@
-"""Follows "Moving from InfluxDB" with live senders, and compares the answers with a twin InfluxDB that is never moved.
+"""Follows "Importing a running InfluxDB" with live senders, and compares the answers with a twin InfluxDB that is never moved.
 
 Invariant: InfluxDB ignores a late point, and Quorate does not. So the sender's clock is ahead, and the results around a point
 that is late all the same are not compared. Raw points always are. Further hosts lag, as Telegraf does between two flushes,

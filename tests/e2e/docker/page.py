@@ -7,7 +7,9 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-CONTAINERS, CHANGING = ROOT / "docs/operating/containers.md", ROOT / "docs/start/changing-the-image.md"
+CONTAINERS = ROOT / "docs/operating/containers.md"
+CHANGING = ROOT / "docs/migrating/changing-the-image.md"
+GOING_BACK = ROOT / "docs/migrating/going-back.md"
 
 
 def commands(page: Path) -> list[str]:
@@ -31,7 +33,7 @@ def command(pattern: str, page: Path = CONTAINERS) -> str:
 
 
 def unclaimed() -> list[str]:
-    return [it for page in [CONTAINERS, CHANGING] for it in commands(page) if it not in CLAIMED]
+    return [it for page in [CONTAINERS, CHANGING, GOING_BACK] for it in commands(page) if it not in CLAIMED]
 
 
 def added_lines(page: Path) -> list[str]:

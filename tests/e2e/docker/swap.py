@@ -10,16 +10,16 @@ from typing import Any
 
 from gateway import START, Gateway
 from machine import Machine, free_port, wait_until
-from page import CHANGING, command
+from page import CHANGING, GOING_BACK, command
 from single import BUILD, released
 from stack import AS_ROOT, HISTORY, LOGS, OPEN, Stack, children
 
 READY = command("/ready", CHANGING)
 REPORT = command("first-start-import.txt", CHANGING)
-EXPORT = command("quorate export", CHANGING)
-WRITE_BACK = command("^LC_ALL=C awk ", CHANGING)
-IMPORT_NEWER = command("--import-newer", CHANGING)
-IMPORT_RUNNING = command("quorate import influx http")
+EXPORT = command("quorate export", GOING_BACK)
+WRITE_BACK = command("^LC_ALL=C awk ", GOING_BACK)
+IMPORT_NEWER = command("--import-newer", GOING_BACK)
+IMPORT_RUNNING = command("quorate import influx http", CHANGING)
 WAIT = command("^quorate status --wait replicated")
 REMOVABLE = "can be removed"
 FIELDS = [f"f{number}" for number in range(10)]

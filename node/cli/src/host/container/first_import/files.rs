@@ -152,7 +152,7 @@ impl InfluxDirectories {
                          stay unchanged",
                         place.display()
                     ),
-                    &["the manual has the steps in docs/start/from-influxdb-2.md"],
+                    &["the manual has the steps in docs/migrating/from-influxdb-2.md"],
                 );
                 return;
             }

@@ -29,8 +29,8 @@ pub(super) fn outcome(
     );
     let differences = [
         "The database _internal is never imported.".to_owned(),
-        "The tuning in influxdb.conf has no effect, and Flux is not supported. The manual's page \"Moving from InfluxDB \
-         1.x\" lists all differences."
+        "The tuning in influxdb.conf has no effect, and Flux is not supported. The manual's page \"What does not \
+         carry over\" lists all differences."
             .to_owned(),
     ];
     for (title, lines) in [
