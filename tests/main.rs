@@ -33,8 +33,8 @@ mod command {
     mod lists;
     mod manual;
     pub(crate) mod metrics_and_health;
-    mod playbook;
     mod ql;
+    mod runbook;
     mod status;
     mod status_surveys;
     mod system_calls;

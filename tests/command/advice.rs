@@ -11,7 +11,7 @@ use quorate_tests::harness::{
 };
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
-const PLAYBOOK: &str = include_str!("../../docs/operating/playbook.md");
+const FIXING_DATA: &str = include_str!("../../docs/operating/fixing-data.md");
 const DAY: u64 = 86_400;
 
 /// Runs a line that must succeed in a shell, and returns all that it prints.
@@ -108,8 +108,10 @@ fn a_load_that_makes_a_field_of_a_tag_names_the_way_back() {
             assert!(!paste(&cluster, "quorate export -- -d").await.contains("cellar"));
         }
 
+        let (_, rest) = FIXING_DATA.split_once("\n## A field has the name of a tag\n").unwrap();
+        let (section, _) = rest.split_once("\n## ").unwrap();
         write(&cluster, as_field, other).await;
-        for line in PLAYBOOK.lines().filter(|line| line.starts_with("quorate ")) {
+        for line in section.lines().filter(|line| line.starts_with("quorate ")) {
             let line = line.replace(" --dry-run", "").replace("metrics", "-- -d");
             paste(&cluster, &line).await;
         }

@@ -178,7 +178,7 @@ const LISTS_OF_EXAMPLES: [(&str, usize); 12] = [
     ("docs/operating/deleting.md", 2),
     ("docs/operating/hints.md", 1),
     ("docs/operating/large-shards.md", 1),
-    ("docs/operating/mending.md", 1),
+    ("docs/operating/fixing-data.md", 1),
     ("docs/operating/monitoring.md", 2),
     ("docs/operating/nodes.md", 2),
     ("docs/operating/repair.md", 1),

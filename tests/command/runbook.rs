@@ -1,4 +1,4 @@
-//! Each row of the manual's table "This happened, type this", with real processes.
+//! Each row of the manual's runbook, with real processes.
 //!
 //! Invariant: the commands come from the page. Afterwards every point is there, every shard has its
 //! copies, and no disk keeps a shard that its node does not own.
@@ -15,7 +15,7 @@ use quorate_tests::harness::{
 };
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
-const PAGE: &str = include_str!("../../docs/operating/playbook.md");
+const PAGE: &str = include_str!("../../docs/operating/runbook.md");
 const WEEK: i64 = 7 * 86_400_000_000_000;
 
 /// A cluster with the database `metrics`.
