@@ -183,7 +183,7 @@ const LISTS_OF_EXAMPLES: [(&str, usize); 12] = [
     ("docs/operating/repair.md", 1),
     ("docs/operating/shard-groups.md", 1),
     ("docs/start/local-cluster.md", 1),
-    ("docs/using/loading-files.md", 2),
+    ("docs/using/loading-files.md", 1),
     ("docs/using/querying.md", 3),
 ];
 
