@@ -239,7 +239,7 @@ fn the_advised_backfill_moves_the_results_and_its_undo_brings_them_back() {
         "cq backfill metrics daily --overwrite --from 2026-11-01T07:00:00Z --to now";
     /// Midnight of 2026-11-02 in Phoenix.
     const MIDNIGHT: i64 = 1_793_602_800;
-    assert!(include_str!("../../docs/concepts/finished-windows.md").contains(ADVICE));
+    assert!(include_str!("../../docs/concepts/late-points.md").contains(ADVICE));
 
     real(async {
         let cluster = start_cluster(1).await;

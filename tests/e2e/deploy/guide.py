@@ -40,7 +40,7 @@ class Guide(unittest.TestCase):
     def test_three_hosts(self) -> None:
         hosts = {name: Host(self, name) for name in ["n1", "n2", "n3", "n4"]}
         n1, n2, n3, spare = hosts.values()
-        said = follow("2. Found the cluster", hosts)
+        said = follow("2. Bootstrap the cluster", hosts)
         self.assertIn("https://10.0.0.1:8086/", said)
         self.assertIn(f"{n1.dir}/pki/ca.key", said)
         token = re.findall(r"token +(\S+)", said)[0]
