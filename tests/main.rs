@@ -45,8 +45,8 @@ mod command {
 /// The promises to earlier releases.
 mod compatibility {
     mod documented;
-    mod minimal_client;
     mod oversized;
+    mod released_tutorial;
     mod releases;
     mod session;
     mod tutorial;

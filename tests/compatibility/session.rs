@@ -35,13 +35,13 @@ pub(super) fn decode(bytes: &[u8]) -> Frame {
 }
 
 /// Sends a request of the session on a stream of its own.
-pub(super) async fn replay<R: Request>(node: &Arc<Connection>, frame: Frame) -> (R::Reply, Bytes) {
+async fn replay<R: Request>(node: &Arc<Connection>, frame: Frame) -> (R::Reply, Bytes) {
     let request: R = frame.message().unwrap();
     node.exchange(&request, frame.payload, Instant::now() + TIME_LIMIT, MAX_ANSWER).await.unwrap()
 }
 
 /// The series in the payload of an answer to a scan.
-pub(super) fn series(mut payload: Bytes) -> Vec<(Bytes, Rows)> {
+fn series(mut payload: Bytes) -> Vec<(Bytes, Rows)> {
     let mut all = Vec::new();
     while !payload.is_empty() {
         let [key, block] = [(); 2].map(|()| {
@@ -54,9 +54,9 @@ pub(super) fn series(mut payload: Bytes) -> Vec<(Bytes, Rows)> {
 }
 
 /// Connects with the minor version of the session.
-pub(super) async fn connect(cluster: &mut Cluster, frame: Frames) -> Arc<Connection> {
+async fn connect(cluster: &mut Cluster, frame: Frames) -> Arc<Connection> {
     let map = cluster.client().await.map();
-    let raw = Raw::new(cluster.client_env(), cluster.client_credentials("minimal"));
+    let raw = Raw::new(cluster.client_env(), cluster.client_credentials("tutorial"));
     raw.set_minor(frame("hello").message::<Hello>().unwrap().minor);
     raw.connect(&map, NODE).await
 }
