@@ -22,20 +22,12 @@ pub struct Peer {
     pub minor: u16,
     /// A number that is unique among the sessions of this process.
     pub session: u64,
-    /// The peer's introduction, unless it is a minimal client.
+    /// The peer's introduction, if it has sent one.
     pub introduction: Option<Arc<Introduction>>,
 }
 
 impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.identity, self.addr)
-    }
-}
-
-impl Peer {
-    /// Whether the peer is a minimal client, which may only write, scan and read the map.
-    #[must_use]
-    pub(crate) const fn is_minimal(&self) -> bool {
-        self.minor == quorate_protocol::hello::MINIMAL_MINOR
     }
 }

@@ -35,9 +35,6 @@ pub(crate) struct ShardRoute {
     /// While the group is being truncated, times from this one on are refused.
     pub(crate) closing: Option<i64>,
     pub(crate) epoch: Epoch,
-    /// Every map of this index or a later one has the current epoch. After a start, this is the
-    /// index of the first map that the node has seen.
-    pub(crate) epoch_since: MetaIndex,
     pub(crate) owners: Vec<NodeId>,
     /// The number of shards in the group, and this shard's position among them.
     pub(crate) shards: usize,
@@ -70,10 +67,6 @@ impl RoutingSnapshot {
             let local_shards: Arc<[ShardId]> = own.map(|shard| shard.id).collect();
             Arc::make_mut(&mut shards).extend(group.shards.iter().enumerate().map(
                 |(index, shard)| {
-                    // An unchanged epoch keeps its `epoch_since`. The first epoch holds in every
-                    // map.
-                    let known = self.shard(shard.id).filter(|known| known.epoch == shard.epoch);
-                    let first = if shard.epoch == Epoch(1) { MetaIndex(0) } else { map.index };
                     let place = ShardRoute {
                         database,
                         policy,
@@ -81,7 +74,6 @@ impl RoutingSnapshot {
                         end: group.end,
                         closing: group.closing().map(|truncation| truncation.at),
                         epoch: shard.epoch,
-                        epoch_since: known.map_or(first, |known| known.epoch_since),
                         owners: shard.owners.clone(),
                         shards: group.shards.len(),
                         index,

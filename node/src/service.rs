@@ -243,9 +243,9 @@ impl Service for NodeService {
 
             // Like `stream!`, for requests that carry the epoch of their shard after the body.
             macro_rules! stream_in_epoch {
-                ($request:ty, $answer:ident $(, $peer:expr)?) => {
+                ($request:ty, $answer:ident) => {
                     match request.message_with_more::<$request, Epoch>() {
-                        Ok((body, epoch)) => services.$answer($($peer,)? body, epoch, reply).await,
+                        Ok((body, epoch)) => services.$answer(body, epoch, reply).await,
                         Err(error) => reply.fail(malformed(&services, &error)).await,
                     }
                 };
@@ -268,7 +268,7 @@ impl Service for NodeService {
             }
 
             match request.op {
-                Scan::OP => return stream_in_epoch!(Scan, scan, &peer),
+                Scan::OP => return stream_in_epoch!(Scan, scan),
                 Select::OP => {
                     return match query::select_op::decode(&request) {
                         Ok((body, epoch, cut)) => {
@@ -329,8 +329,7 @@ async fn refusal_for(services: &NodeServices, peer: &Peer, request: &Frame) -> O
     if let Some(refused) = services.disk_health.refused_by_disk(request.op) {
         return Some(refused);
     }
-    let refused = services.refused_by_grants(peer, request).await;
-    if let Some(refused) = refused.or_else(|| services.refused_to_minimal_client(peer, request)) {
+    if let Some(refused) = services.refused_by_grants(peer, request).await {
         return Some(refused);
     }
     // A duplicate process still reports its state to clients. It must not answer members, because

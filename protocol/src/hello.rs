@@ -15,11 +15,8 @@ use crate::{
 pub const ALPN: &[u8] = b"quorate/1";
 /// The highest minor version this side speaks.
 pub const MINOR: u16 = 11;
-/// The lowest minor version that a peer may speak, unless it is a minimal client.
+/// The lowest minor version that a peer may speak.
 pub const OLDEST_MINOR: u16 = 9;
-/// The minor version of a *minimal client*, which knows only what it needs to write and to scan.
-/// It sends no [`Introduction`], and gets none.
-pub const MINIMAL_MINOR: u16 = 0;
 
 /// The first message on a connection, which the side that dialled sends. Op `0x0001`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -97,7 +97,7 @@ pub struct ClusterMap {
     #[serde(skip)]
     pub wishes: Arc<Wishes>,
     /// The field lists of the policies that have their own, ascending by policy. They are sent
-    /// separately from the map, and never to a minimal client.
+    /// separately from the map.
     #[doc(hidden)]
     #[serde(skip)]
     pub schemas: Vec<Arc<PolicySchema>>,

@@ -15,7 +15,6 @@ use quorate_protocol::{
     code::Code,
     consistency::Level,
     deletion::{CoveredRows, DeletionRequest, Predicate},
-    hello::{MINIMAL_MINOR, MINOR},
     id::{MetaIndex, NodeId, Version},
     map::ClusterMap,
     message::{Delete, Deleted, Scan},
@@ -74,11 +73,9 @@ async fn ends_with(mut cluster: Cluster, client: &Client, lines: &str) {
     cluster.finish().await;
 }
 
-fn raw(cluster: &mut Cluster, minor: u16) -> Raw {
+fn raw(cluster: &mut Cluster) -> Raw {
     let credentials = cluster.client_credentials("raw");
-    let raw = Raw::new(cluster.client_env(), credentials);
-    raw.set_minor(minor);
-    raw
+    Raw::new(cluster.client_env(), credentials)
 }
 
 /// Scans the only shard as a reader at quorum with the map at this index does. Returns the number
@@ -146,7 +143,7 @@ fn a_value_at_quorum_from_a_clock_that_is_ahead_is_deleted_although_one_of_its_n
 }
 
 #[test]
-fn an_old_write_keeps_its_other_rows_and_gets_an_error_that_its_client_understands() {
+fn an_old_write_keeps_its_other_rows_and_learns_which_are_covered() {
     simulated(async {
         let (mut cluster, client) = begin(3903).await;
         let dropped = || Point::builder("m").tag("host", "c").field("w", 1_i64).at(9).unwrap();
@@ -155,15 +152,12 @@ fn an_old_write_keeps_its_other_rows_and_gets_an_error_that_its_client_understan
         let deleted = delete_a(&client).await;
         let newest = client.admin().drop_field("db", "m", "w").await.unwrap().version;
         let later = Version(newest.0 + 1);
-        for (minor, time, version, covered_point) in [
-            (MINOR, 2, deleted.version, point("a", 2_i64, 2)),
-            (MINIMAL_MINOR, 3, deleted.version, point("a", 3_i64, 3)),
-            (MINOR, 4, later, dropped()),
-            (MINIMAL_MINOR, 5, later, dropped()),
-        ] {
+        for (time, version, covered_point) in
+            [(2, deleted.version, point("a", 2_i64, 2)), (3, later, dropped())]
+        {
             let points = [point("b", time, time), covered_point];
             let (request, part) = encode(&old, "db", &points, version);
-            let raw = raw(&mut cluster, minor);
+            let raw = raw(&mut cluster);
             let connection = raw.connect(&old, ONE).await;
             let deadline = Instant::now() + TIME_LIMIT;
             let answer = connection.request(&request, part.clone(), deadline).await;
@@ -176,13 +170,10 @@ fn an_old_write_keeps_its_other_rows_and_gets_an_error_that_its_client_understan
             let part = part.decode().unwrap();
             let covered: Vec<_> =
                 covered.rows(&part).map(|(series, time)| (&series.key, time)).collect();
-            let expected = match minor {
-                MINOR => (None, vec![(points[1].key(), points[1].time())]),
-                _ => (Some(Code::Invalid), Vec::new()),
-            };
+            let expected = (None, vec![(points[1].key(), points[1].time())]);
             assert_eq!((written.copy.unwrap().error, covered), expected, "time {time}");
         }
-        let kept: String = (1..=5).map(|time| format!("m,host=b v={time}i {time}\n")).collect();
+        let kept: String = (1..=3).map(|time| format!("m,host=b v={time}i {time}\n")).collect();
         assert_eq!(export(&client, "db", Some(ONE)).await.unwrap(), kept);
         cluster.finish().await;
     });
@@ -202,7 +193,7 @@ fn an_owner_that_has_not_heard_of_a_deletion_completes_no_quorum() {
         let deleted = delete_a(&client).await;
 
         // This reader keeps the map with which it began.
-        let raw = raw(&mut cluster, MINOR);
+        let raw = raw(&mut cluster);
         let unaware = raw.connect(&old, stale).await;
         assert_eq!(scan(&unaware, &old, old.index).await, Ok(2));
         assert_eq!(scan(&unaware, &old, deleted.index).await, Err(Code::StaleMeta));
@@ -229,7 +220,7 @@ fn a_repeated_request_spares_later_writes_and_its_version_outlives_a_restart() {
     simulated(async {
         let (mut cluster, client) = begin(3905).await;
         let map = client.map();
-        let raw = raw(&mut cluster, MINOR);
+        let raw = raw(&mut cluster);
         let database = map.database_named("db").unwrap().id;
         let predicate = Predicate { measurement: Some("m".into()), ..Predicate::default() };
         let request = DeletionRequest { nonce: 7, database, predicate, drops: true };
@@ -349,7 +340,7 @@ fn a_deletion_covers_a_version_that_only_the_other_members_have_seen() {
         // A writer whose clock is half a minute ahead reaches its quorum without node 1.
         let ahead = Version(receipt.version.0 + 30_000_000_000);
         let (request, part) = encode(&map, "db", &[point("a", 2_i64, 2)], ahead);
-        let raw = raw(&mut cluster, MINOR);
+        let raw = raw(&mut cluster);
         for node in [TWO, THREE] {
             let written = send(&raw.connect(&map, node).await, &request, &part).await;
             assert_eq!(written.copy.unwrap().error, None);

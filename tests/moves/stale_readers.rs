@@ -11,7 +11,6 @@ use quorate_client::{
 use quorate_protocol::{
     code::Code,
     consistency::Level,
-    hello::MINIMAL_MINOR,
     id::{Epoch, MetaIndex, NodeId, ShardId, Version},
     map::Wish,
     message::Scan,
@@ -26,7 +25,7 @@ use quorate_tests::harness::{
 };
 use tokio::time::Instant;
 
-/// Scans a shard. A minimal client need not name the epoch.
+/// Scans a shard. A reader at level one names no epoch.
 async fn scan(
     connection: &Arc<Connection>,
     shard: ShardId,
@@ -94,11 +93,8 @@ fn a_client_with_the_map_from_before_a_move_is_sent_to_the_new_owner() {
             Some(Code::StaleEpoch)
         );
         assert_eq!(scan(&former, shard, old.index, Some(epoch)).await, Err(Code::StaleEpoch));
-        raw.set_minor(MINIMAL_MINOR);
-        let former = raw.connect(&old, from).await;
-        assert_eq!(scan(&former, shard, old.index, Some(epoch)).await, Err(Code::StaleEpoch));
         let owner = raw.connect(&old, to).await;
-        assert_eq!(scan(&owner, shard, old.index, None).await, Err(Code::StaleMeta));
+        assert_eq!(scan(&owner, shard, old.index, Some(epoch)).await, Err(Code::StaleEpoch));
         assert_eq!(scan(&owner, shard, now, None).await, Ok(()));
         cluster.finish().await;
     });

@@ -6,14 +6,12 @@ use std::time::Duration;
 use quorate_client::{
     Advice, Client, Error, Level, Point, Query, WriteOptions, admin::NodeId, error::Code,
 };
-use quorate_protocol::hello::MINIMAL_MINOR;
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
     history::Ledger,
     limit::simulated,
     load::{EPOCH, write},
     observe::{TIME_LIMIT, create_database, leader, wait_for, wait_healthy},
-    raw::Raw,
 };
 use tokio::time::{Instant, sleep};
 
@@ -144,28 +142,6 @@ fn a_map_is_confirmed_without_waiting_for_an_election() {
         assert!(client.current_map(TIME_LIMIT).await.unwrap().database_named("db").is_some());
         assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
         cluster.net().heal_all();
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn a_node_tries_to_catch_up_before_it_gives_its_map_to_a_minimal_client() {
-    simulated(async {
-        let (mut cluster, writer, _) = first_cut_off(3_404).await;
-        create_database(&writer, "new", 3).await;
-        let minimal = Raw::new(cluster.client_env(), cluster.client_credentials("minimal"));
-        minimal.set_minor(MINIMAL_MINOR);
-        let map = writer.map();
-        let has_it =
-            async || minimal.map_of(&map, ONE).await.unwrap().0.database_named("new").is_some();
-        let begun = Instant::now();
-        assert!(!has_it().await, "in the end it gives what it has");
-        assert_eq!(begun.elapsed().as_secs(), 2);
-
-        cluster.stop(ONE).await;
-        cluster.restart(ONE).await;
-        cluster.net().heal_all();
-        assert!(has_it().await);
         cluster.finish().await;
     });
 }

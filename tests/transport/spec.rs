@@ -7,6 +7,9 @@ use super::{
 use quorate_protocol::hello::ALPN;
 use quorate_test_support::spec::{Vector, unhex, vectors};
 
+/// The minor version that the node of the dialogues speaks.
+const MINOR_OF_DIALOGUES: u16 = 10;
+
 struct Dialogue {
     name: String,
     send: Vec<u8>,
@@ -34,12 +37,11 @@ fn dialogues() -> Vec<Dialogue> {
 #[test]
 fn the_node_answers_as_specified() {
     let dialogues = dialogues();
-    assert!(dialogues.len() >= 14, "{}", dialogues.len());
+    assert!(dialogues.len() >= 15, "{}", dialogues.len());
     for dialogue in dialogues {
         simulate(80, async |net| {
             let name = &dialogue.name;
-            // Whatever minor a dialler offers, a node of the first one answers as it always has.
-            let node = Node::speaking(&net.env(host(1)), on(1), 0);
+            let node = Node::speaking(&net.env(host(1)), on(1), MINOR_OF_DIALOGUES);
             let raw = Raw::connect(&net, &node, ALPN).await.unwrap();
             let (mut send, mut recv) = raw.quic.open_bi().await.unwrap();
             send.write_all(&dialogue.send).await.unwrap();

@@ -14,7 +14,7 @@ use quorate_client::{
 use quorate_protocol::{
     code::Close,
     frame::{Frame, MAX_FRAME},
-    hello::{ALPN, Hello, MINIMAL_MINOR, MINOR, OLDEST_MINOR, Welcome},
+    hello::{ALPN, Hello, MINOR, OLDEST_MINOR, Welcome},
     id::{MetaIndex, NodeId, Version},
 };
 use quorate_tests::harness::net::SimNet;
@@ -169,17 +169,17 @@ fn assert_names_the_upgrade(error: &ConnectError) {
 }
 
 #[test]
-fn of_the_diallers_before_the_oldest_minor_version_only_a_minimal_client_is_served() {
+fn a_node_refuses_clients_and_nodes_before_the_oldest_minor_version() {
     let (log, _guard) = Log::start();
     simulate(50, async |net| {
         let node = sim_node(&net, 1);
         let client = sim_dialer(&net);
         let member = node_dialer(&net);
         for minor in 0..=OLDEST_MINOR {
-            for (dialer, is_node) in [(&client, false), (&member, true)] {
+            for dialer in [&client, &member] {
                 dialer.set_local(Local { minor, ..dialer.local() });
                 let dialled = dialer.dial(&on(1).to_string(), NodeId(0)).await;
-                if minor == OLDEST_MINOR || (minor == MINIMAL_MINOR && !is_node) {
+                if minor == OLDEST_MINOR {
                     assert_eq!(dialled.unwrap().welcome().minor, minor);
                     continue;
                 }

@@ -254,11 +254,6 @@ impl Meta {
         self.map_history.since(after)
     }
 
-    /// Like [`Self::since`], for a minimal client, which cannot read the schemas of policies.
-    pub fn since_without_schemas(&self, after: MetaIndex) -> News {
-        self.map_history.since_for(after, false)
-    }
-
     /// Commits a change if this node leads. The outcome may be a refusal; see
     /// [`quorate_protocol::change::Outcome`].
     ///

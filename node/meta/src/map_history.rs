@@ -17,7 +17,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{
     encoding,
     id::MetaIndex,
-    map::{ClusterMap, MapChange, MapDelta, MapUpdate},
+    map::{ClusterMap, MapDelta, MapUpdate},
 };
 use serde::Serialize;
 use tokio::sync::watch;
@@ -34,8 +34,6 @@ pub struct News {
     /// Clients whose grants have changed, which the updates do not show. Empty if the update is the
     /// whole map, because the changes are then unknown.
     pub regranted: Vec<String>,
-    /// Whether the watcher can read the schemas of policies.
-    pub has_schemas: bool,
 }
 
 impl News {
@@ -62,8 +60,8 @@ struct RecentMaps {
     map: Arc<ClusterMap>,
     steps: VecDeque<EncodedDelta>,
     bytes: usize,
-    /// The encoded map without its schemas and with them, each cached at its first use.
-    whole: [Option<Bytes>; 2],
+    /// The encoded map, cached at its first use.
+    whole: Option<Bytes>,
 }
 
 /// One encoded delta, which leads from the map at the index `from` to the map at `index`.
@@ -71,22 +69,8 @@ struct EncodedDelta {
     from: MetaIndex,
     index: MetaIndex,
     encoded: Bytes,
-    /// The step for watchers that know no schemas, if that differs.
-    without_schemas: Option<Bytes>,
     /// The clients whose grants this step changes.
     regranted: Vec<String>,
-    /// Whether the step removes fields. A watcher that knows no schemas gets the whole map instead.
-    removes_fields: bool,
-}
-
-impl EncodedDelta {
-    fn bytes(&self) -> usize {
-        self.encoded.len() + self.without_schemas.as_ref().map_or(0, Bytes::len)
-    }
-
-    fn encoded_for(&self, has_schemas: bool) -> Bytes {
-        self.without_schemas.as_ref().filter(|_| !has_schemas).unwrap_or(&self.encoded).clone()
-    }
 }
 
 impl MapHistory {
@@ -122,28 +106,22 @@ impl MapHistory {
 
     /// The updates that lead from the map at `after` to the newest map.
     pub(super) fn since(&self, after: MetaIndex) -> News {
-        self.since_for(after, true)
-    }
-
-    /// Like [`Self::since`], for a watcher that may or may not know the schemas of policies.
-    pub(super) fn since_for(&self, after: MetaIndex, has_schemas: bool) -> News {
         let mut recent = self.recent.locked();
         let map = Arc::clone(&recent.map);
-        let mut news = News { index: map.index, map, has_schemas, ..News::default() };
+        let mut news = News { index: map.index, map, ..News::default() };
         if after >= news.index {
             return news;
         }
 
         let first = recent.steps.partition_point(|step| step.from < after);
         let steps = recent.steps.range(first..);
-        let are_known = has_schemas || !steps.clone().any(|step| step.removes_fields);
         match steps.clone().next() {
             // A watcher without a map gets the whole one: it is never larger than all its steps.
-            Some(step) if step.from == after && after.0 > 0 && are_known => {
+            Some(step) if step.from == after && after.0 > 0 => {
                 news.regranted.extend(steps.clone().flat_map(|step| step.regranted.clone()));
-                news.updates.extend(steps.map(|step| (step.index, step.encoded_for(has_schemas))));
+                news.updates.extend(steps.map(|step| (step.index, step.encoded.clone())));
             }
-            _ => news.updates.push((news.index, recent.whole(has_schemas))),
+            _ => news.updates.push((news.index, recent.whole())),
         }
         news
     }
@@ -155,45 +133,35 @@ impl RecentMaps {
 
         // A command that leaves the index unchanged gets no step.
         for mut delta in steps.into_iter().filter(|step| step.from < step.index) {
-            self.whole = [None, None];
+            self.whole = None;
             let from = delta.from;
             let index = delta.index;
             let regranted =
                 delta.changes.iter().filter_map(|change| change.client().map(str::to_owned));
             let regranted: Vec<String> = regranted.collect();
             delta.changes.retain(|change| !change.is_for_nodes());
-            let removes_fields =
-                delta.changes.iter().any(|change| matches!(change, MapChange::FieldsGone { .. }));
-            let without_schemas = delta.changes.iter().any(MapChange::is_of_schema).then(|| {
-                let changes =
-                    delta.changes.iter().filter(|change| !change.is_of_schema()).cloned().collect();
-                encode(&MapUpdate::Delta(MapDelta { changes, ..delta }))
-            });
+
             let encoded = encode(&MapUpdate::Delta(delta));
-            let step =
-                EncodedDelta { from, index, encoded, without_schemas, regranted, removes_fields };
-            self.bytes += step.bytes();
-            self.steps.push_back(step);
+            self.bytes += encoded.len();
+            self.steps.push_back(EncodedDelta { from, index, encoded, regranted });
         }
 
         // Drop the oldest steps.
         while self.bytes > limit {
             let Some(step) = self.steps.pop_front() else { return };
-            self.bytes -= step.bytes();
+            self.bytes -= step.encoded.len();
         }
     }
 
     /// The whole map as an encoded update, from the cache if possible.
-    fn whole(&mut self, has_schemas: bool) -> Bytes {
-        let cached = &mut self.whole[usize::from(has_schemas && !self.map.schemas.is_empty())];
-        cached.get_or_insert_with(|| encode_whole(&self.map, has_schemas)).clone()
+    fn whole(&mut self) -> Bytes {
+        self.whole.get_or_insert_with(|| encode_whole(&self.map)).clone()
     }
 }
 
-/// Encodes a whole map as an update, followed by its schemas if the watcher can read them.
-pub(crate) fn encode_whole(map: &ClusterMap, has_schemas: bool) -> Bytes {
-    let schemas = has_schemas.then(|| MapDelta::of_schemas(map)).flatten();
-    match schemas {
+/// Encodes a whole map as an update, followed by the schemas of its policies.
+pub(crate) fn encode_whole(map: &ClusterMap) -> Bytes {
+    match MapDelta::of_schemas(map) {
         Some(schemas) => encode(&(WholeRef::Whole(map), MapUpdate::Delta(schemas))),
         None => encode(&WholeRef::Whole(map)),
     }
@@ -257,29 +225,6 @@ mod tests {
         // No map ever had this index here.
         assert_eq!(follow(&map_history, 4), (1, MetaIndex(9)));
         assert_eq!(follow(&map_history, 30), (0, MetaIndex(30)), "the watcher is ahead");
-    }
-
-    #[test]
-    fn only_watchers_that_know_how_get_the_removal_of_a_field_as_a_step() {
-        let map_history = map_history(1 << 20, &[1]);
-        let next = map(2);
-        let gone = MapChange::FieldsGone {
-            database: 1.into(),
-            measurement: "m".into(),
-            fields: Vec::new(),
-        };
-        map_history.publish(
-            &next,
-            vec![MapDelta { changes: vec![gone], ..MapDelta::between(&map(1), &next) }],
-        );
-        let update = |has_schemas| {
-            postcard::from_bytes(&map_history.since_for(MetaIndex(1), has_schemas).joined())
-                .unwrap()
-        };
-        assert!(matches!(
-            [update(false), update(true)],
-            [MapUpdate::Whole(_), MapUpdate::Delta(_)]
-        ));
     }
 
     #[test]

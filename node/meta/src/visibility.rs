@@ -37,9 +37,7 @@ pub fn visible(mut news: News, identity: &Identity) -> News {
     match limits(map, identity) {
         None if !regranted => {}
         // The client's grants have changed, so its map may have too few databases or too many.
-        limits if regranted => {
-            news.updates = vec![(news.index, whole(map, limits, news.has_schemas))]
-        }
+        limits if regranted => news.updates = vec![(news.index, whole(map, limits))],
 
         // The client may use only some databases, so each update is filtered.
         Some(limits) if limits.all.is_none() => {
@@ -47,7 +45,7 @@ pub fn visible(mut news: News, identity: &Identity) -> News {
                 // The first byte is the variant, and 0 is a whole map. That is encoded again from
                 // `map`, because decoding a large map is slow.
                 if update.first() == Some(&0) {
-                    *update = whole(map, Some(limits), news.has_schemas);
+                    *update = whole(map, Some(limits));
                 } else if let Ok(MapUpdate::Delta(mut delta)) = encoding::from_bytes(update) {
                     delta.changes.retain(|change| {
                         change.database().is_none_or(|database| sees(limits, database))
@@ -67,11 +65,11 @@ fn sees(limits: &ClientGrants, database: DatabaseId) -> bool {
 }
 
 /// The whole map as an update, without the databases that are not granted.
-fn whole(map: &ClusterMap, limits: Option<&ClientGrants>, has_schemas: bool) -> bytes::Bytes {
+fn whole(map: &ClusterMap, limits: Option<&ClientGrants>) -> bytes::Bytes {
     let mut map = map.clone();
     if let Some(limits) = limits {
         map.databases.retain(|database| sees(limits, database.id));
         map.schemas.retain(|schema| sees(limits, schema.database));
     }
-    encode_whole(&map, has_schemas)
+    encode_whole(&map)
 }

@@ -91,8 +91,8 @@ pub enum ShardError {
     /// A reader wants the rows of a point with their versions in one block, and they have too many
     /// cells for that.
     #[error(
-        "a point in shard {0} was written in too many parts for this kind of read; help: upgrade the \
-         client, or ask for fewer fields"
+        "a point in shard {0} was written in too many parts for this kind of read; help: ask for \
+         fewer fields"
     )]
     PointOfManyWrites(ShardId),
     /// A new block has failed the checks of a reader, so its run was not made live. The shard is

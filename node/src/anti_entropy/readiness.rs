@@ -34,8 +34,6 @@ const FIRST_DIAL_GRACE: Duration = Duration::from_secs(2);
 /// How long a read waits for this replica to be compared with the other owners. A client then asks
 /// other owners, and retries here if it needs this replica.
 const READ_WAIT: Duration = Duration::from_secs(1);
-/// As [`READ_WAIT`], for a minimal client, which does not retry.
-const READ_WAIT_OF_MINIMAL_CLIENTS: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The delay after which a refused reader may retry, in ms.
 const RETRY_MS: u32 = 200;
@@ -70,13 +68,10 @@ impl AntiEntropy {
         &self,
         shard: ShardId,
         times: HalfOpenTimes,
-        is_minimal: bool,
     ) -> Result<(), Failure> {
-        let wait = if is_minimal { READ_WAIT_OF_MINIMAL_CLIENTS } else { READ_WAIT };
-        let deadline = Instant::now() + wait;
+        let deadline = Instant::now() + READ_WAIT;
         while self.is_uncompared(shard, times) {
-            // A minimal client may ask no other owner, so assume that it needs this replica.
-            let is_needed = is_minimal || !self.has_quorum_elsewhere(shard);
+            let is_needed = !self.has_quorum_elsewhere(shard);
             if is_needed {
                 self.lift_throttle(shard);
             }

@@ -26,7 +26,7 @@ use super::ClusterMembership;
 
 /// The pause before a member is asked again. A new leader may have replaced the end of its log
 /// meanwhile.
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 impl ClusterMembership {
     /// The end of this node's metadata log. Fails if other nodes may not rely on it.

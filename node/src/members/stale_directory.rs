@@ -417,17 +417,15 @@ impl ClusterMembership {
 
     /// Refuses to vote if this node has forgotten earlier votes. It first waits briefly for the
     /// candidate's opinion.
-    pub(crate) async fn may_vote(&self, asker: NodeId, introduced: bool) -> Result<(), Failure> {
-        if introduced {
-            let mut opinions = self.freshness.opinions.subscribe();
-            let heard = opinions.wait_for(|all| all.contains_key(&asker));
-            let _ = timeout(OPINION_TIMEOUT, heard).await;
-        }
+    pub(crate) async fn may_vote(&self, asker: NodeId) -> Result<(), Failure> {
+        let mut opinions = self.freshness.opinions.subscribe();
+        let heard = opinions.wait_for(|all| all.contains_key(&asker));
+        let _ = timeout(OPINION_TIMEOUT, heard).await;
+
         // With two voters, every majority has both. So the candidate has every committed entry, and
         // took part in every election that was won. A vote for it loses no entry and makes no
         // second leader, whatever this node has forgotten, and this node does not campaign itself.
-        if !self.has_forgotten() || (introduced && recovery::are_all_voters(&self.cx, asker).await)
-        {
+        if !self.has_forgotten() || recovery::are_all_voters(&self.cx, asker).await {
             return Ok(());
         }
         Err(self.cx.failure(Code::NotReady, "the data directory of this node is an old copy"))

@@ -1,8 +1,8 @@
 //! Registers a field in a policy on behalf of a sender that knows only the database's shared list
 //! of fields.
 //!
-//! Such senders are minimal clients, every client while a policy has an inventory under way, and
-//! old hints and rows.
+//! Every client is such a sender while a policy has an inventory under way, and so are old hints
+//! and rows.
 //!
 //! Invariant: a value is stored only once its policy lists its field, under the id that the value
 //! has.

@@ -131,14 +131,13 @@ impl NodeServices {
         let (mut proposed, forwarded) =
             proposals::submit(&self.cx, request, change, deadline).await?;
 
-        // A client with grants may not see the whole map, and a minimal one cannot read all of it.
-        let is_limited = (!asker.identity.permits(Role::Admin)
-            && !self.cx.meta.map().grants.is_empty())
-            || asker.is_minimal();
+        // A client with grants may not see the whole map.
+        let is_limited =
+            !asker.identity.permits(Role::Admin) && !self.cx.meta.map().grants.is_empty();
         let updates = match forwarded {
             Some(updates) if !is_limited => updates,
             // The leader's updates were made for this node. They may contain more than the client
-            // is allowed or able to read.
+            // is allowed to read.
             Some(_) => {
                 let _ = self.cx.meta.wait_for(proposed.index, deadline).await;
                 self.map_updates(asker, request.after).joined()

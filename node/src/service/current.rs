@@ -10,10 +10,10 @@ use quorate_protocol::{
     id::NodeId,
     message::{Failure, MetaSync, MetaSynced},
 };
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use super::NodeServices;
-use crate::{members::current_map::RETRY_PAUSE, session::Peer};
+use crate::session::Peer;
 
 /// How long a node that may be behind tries to catch up before it hands out its map anyway.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,18 +38,10 @@ impl NodeServices {
         if peer.node != NodeId(0) {
             return;
         }
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        if peer.is_minimal() {
-            // A minimal client reads with any map that it gets, so give members that are down time
-            // to come back.
-            while self.membership.catch_up(deadline).await.is_err() && Instant::now() < deadline {
-                self.cx.pool.nudge_all();
-                sleep_until(deadline.min(Instant::now() + RETRY_PAUSE)).await;
-            }
-        } else if !self.cx.meta.has_been_led() || self.cx.meta.leaderless().is_some() {
-            // One attempt is enough, because this client asks for a current map whenever it needs
-            // one.
-            let _ = self.membership.catch_up(deadline).await;
+
+        if !self.cx.meta.has_been_led() || self.cx.meta.leaderless().is_some() {
+            // One attempt is enough, because a client asks for a current map whenever it needs one.
+            let _ = self.membership.catch_up(Instant::now() + CATCH_UP_TIMEOUT).await;
         }
     }
 }

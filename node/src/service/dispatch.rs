@@ -61,7 +61,6 @@ pub(super) async fn dispatch(
     let work = Arc::clone(&services);
     let payload = frame.payload.clone();
     let asker = peer.node;
-    let introduced = peer.introduction.is_some();
     // Whether a vote is requested by a second process of a node that is connected already.
     let is_other = frame.op == RaftVote::OP && duplicates::is_other(&services.cx, peer);
 
@@ -325,7 +324,7 @@ pub(super) async fn dispatch(
             Err(services.cx.failure(Code::Unauthorised, detail))
         }
         RaftVote::OP => answer!(RaftVote, |_body| async move {
-            work.membership.may_vote(asker, introduced).await?;
+            work.membership.may_vote(asker).await?;
             if is_other {
                 return Err(work
                     .cx

@@ -17,12 +17,11 @@ use quorate_protocol::{
     encoding,
     frame::{Frame, FrameError, Message},
     grant::Access,
-    hello::OLDEST_MINOR,
     id::{DatabaseId, MetaIndex, PolicyId, ShardId},
     map::ClusterMap,
     message::{
-        Digest, Failure, Follow, Gather, GrantList, Grants, HintFate, List, ListUnion, Locate,
-        Mark, Measure, MetaGet, MetaSync, MetaWatch, Ping, Propose, Recheck, Scan, Select, Write,
+        Digest, Failure, Follow, Gather, GrantList, Grants, List, ListUnion, Locate, Mark, Measure,
+        Propose, Recheck, Scan, Select, Write,
     },
     shell,
 };
@@ -34,21 +33,6 @@ use crate::{
     routing::RoutingSnapshot,
     session::{Denied, Grant, Peer, Rule, Who, count_denied, rule},
 };
-
-/// The ops that a minimal client may always send.
-const MINIMAL_OPS: [u16; 8] = [
-    Ping::OP,
-    MetaGet::OP,
-    MetaSync::OP,
-    MetaWatch::OP,
-    Propose::OP,
-    Write::OP,
-    Mark::OP,
-    HintFate::OP,
-];
-/// The message with which a minimal client is refused a scan.
-const OTHER_TYPES: &str = "a field has another type in this retention policy than in another one, \
-                           which this client's version cannot handle; help: upgrade the client";
 
 /// The data that a request touches.
 struct RequestScope {
@@ -128,41 +112,9 @@ impl NodeServices {
         Some(self.cx.failure(Code::Unauthorised, detail))
     }
 
-    /// Refuses a minimal client all ops whose answers it could misread, and a scan of a policy that
-    /// has other field types than its map shows.
-    pub(crate) fn refused_to_minimal_client(
-        &self,
-        peer: &Peer,
-        request: &Frame,
-    ) -> Option<Failure> {
-        if !peer.is_minimal() || MINIMAL_OPS.contains(&request.op) {
-            return None;
-        }
-        if request.op != Scan::OP {
-            let detail =
-                format!("this request needs protocol 1.{OLDEST_MINOR}; help: upgrade this client");
-            return Some(self.cx.failure(Code::Unsupported, detail));
-        }
-
-        let RequestTarget::Shards(shards) = touches(rule(request).ok()?, request).ok()??.target
-        else {
-            return None;
-        };
-        let snapshot = self.cx.routing.current();
-        let mut schemas = shards
-            .iter()
-            .filter_map(|shard| snapshot.map.policy_schema(snapshot.shard(*shard)?.policy));
-        schemas
-            .any(|schema| schema.has_other_types)
-            .then(|| self.cx.failure(Code::Invalid, OTHER_TYPES))
-    }
-
     /// The updates that bring a peer's map from `after` to the newest map.
     pub(crate) fn map_updates(&self, asker: &Peer, after: MetaIndex) -> News {
-        let meta = &self.cx.meta;
-        let news =
-            if asker.is_minimal() { meta.since_without_schemas(after) } else { meta.since(after) };
-        visible(news, &asker.identity)
+        visible(self.cx.meta.since(after), &asker.identity)
     }
 
     /// Lists grants: all of them for an admin, and its own for any other client.

@@ -5,8 +5,7 @@
 //! by a map that is at least as new as the reader's. If stored data is damaged, the answer is `Io`,
 //! so that the reader turns to another owner. The same applies while this owner may lack rows. If
 //! all read transactions are in use, the answer is `Busy`. A read at quorum is refused if the
-//! reader's map is older than a deletion that affects the read's measurement and time range. A
-//! minimal client is refused if its map may have other owners.
+//! reader's map is older than a deletion that affects the read's measurement and time range.
 //!
 //! A shard's *epoch* grows when its owners change. A *seat* is a read's admission to the node's
 //! memory for reads; see `query/stream.rs`.
@@ -107,26 +106,9 @@ impl NodeServices {
         self.readable_at(shard, index, epoch).await?;
         // A reader at quorum or all names the epoch.
         if epoch.is_some() {
-            self.anti_entropy.counts_for_quorum(shard, (from, to), false).await?;
+            self.anti_entropy.counts_for_quorum(shard, (from, to)).await?;
             self.has_same_deletions(shard, index, scope).await?;
         }
-        self.in_epoch(shard, epoch)
-    }
-
-    /// Like [`Self::readable_in`], for a minimal client, which need not name an epoch at any level.
-    async fn readable_for_minimal_client(
-        &self,
-        shard: ShardId,
-        index: MetaIndex,
-        scope: ReadScope<'_>,
-        epoch: Option<Epoch>,
-    ) -> Result<(), Failure> {
-        let (_, from, to) = scope;
-        let _waiting = self.cx.disk.begin(Call::Admission);
-        self.readable_at(shard, index, epoch).await?;
-        self.anti_entropy.counts_for_quorum(shard, (from, to), true).await?;
-        self.has_same_deletions(shard, index, scope).await?;
-        self.has_same_owners(shard, index)?;
         self.in_epoch(shard, epoch)
     }
 
@@ -134,16 +116,6 @@ impl NodeServices {
     async fn await_map(&self, index: MetaIndex) -> Result<(), Failure> {
         let _waiting = self.cx.disk.begin(Call::Admission);
         self.cx.map_at(index).await.map(drop)
-    }
-
-    /// Refuses a reader that names no epoch, if its map may have other owners of the shard.
-    fn has_same_owners(&self, shard: ShardId, index: MetaIndex) -> Result<(), Failure> {
-        if self.cx.routing.current().shard(shard).is_some_and(|place| index < place.epoch_since) {
-            let detail = format!("shard {shard} has moved to other nodes; help: read again");
-            // The reader's map is the outdated one, so retrying the same request would fail again.
-            return Err(Failure { retry_after_ms: 0, ..self.cx.failure(Code::StaleMeta, detail) });
-        }
-        Ok(())
     }
 
     /// Refuses a reader whose map is older than a deletion of the data that it reads, because

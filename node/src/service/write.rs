@@ -66,9 +66,9 @@ fn answer(metric: &'static str, result: Result<Sequence, BatchRefusal>) -> Answe
 
 impl NodeServices {
     /// Stores a client's batch, and lists its deleted and refused rows. `is_ahead` says whether the
-    /// client knows its version to be ahead of the clock. A minimal client cannot say that. The
-    /// work continues if the client disconnects. Hints then stop waiting for space in their queue,
-    /// because no budget counts their bytes any more.
+    /// client knows its version to be ahead of the clock, if it has said so. The work continues if
+    /// the client disconnects. Hints then stop waiting for space in their queue, because no budget
+    /// counts their bytes any more.
     pub(crate) async fn live_write(
         self: &Arc<Self>,
         peer: &Peer,
@@ -81,12 +81,9 @@ impl NodeServices {
         }
         let services = Arc::clone(self);
         let session = peer.session;
-        let is_minimal = peer.is_minimal();
         let gone = CancellationToken::new();
         let _waiting = gone.clone().drop_guard();
-        let write = async move {
-            services.write(session, is_minimal, request, is_ahead, payload, &gone).await
-        };
+        let write = async move { services.write(session, request, is_ahead, payload, &gone).await };
         // The state of a write is large, and spawning would copy it several times.
         let task = self.cx.tasks.spawn(write.boxed());
         finish(self, task).await.map(|(answer, _)| answer)
@@ -98,7 +95,6 @@ impl NodeServices {
     async fn write(
         &self,
         session: u64,
-        is_minimal: bool,
         request: Write,
         is_ahead: Option<bool>,
         payload: Bytes,
@@ -152,31 +148,22 @@ impl NodeServices {
         }
         let PartCheckOutcome { kept, covered } =
             checked.map_err(|violation| self.cx.failure(violation.code, violation.rule))?;
-        let mut written = match kept {
+        let written = match kept {
             Some(batch) => self.write_checked(&request, &snapshot, batch, gone).await,
             None => self.uniform_answer(&request, None),
         };
 
-        if !is_minimal || covered.is_empty() {
-            let mut named = covered.into_payload();
-            if !is_minimal && RefusedRows::belong_to(&written) {
-                let rows = batch.header().rows;
-                named = self.replicas.refused_rows(&snapshot, batch).await.to_payload(&named, rows);
-            }
-            return Ok((OrderedWritten { written, ahead }, named));
+        let mut named = covered.into_payload();
+        if RefusedRows::belong_to(&written) {
+            let rows = batch.header().rows;
+            named = self.replicas.refused_rows(&snapshot, batch).await.to_payload(&named, rows);
         }
-
-        // A minimal client can only fail the whole part, and it would retry after a code that it
-        // does not know.
-        if let Some(copy) = &mut written.copy {
-            copy.error.get_or_insert(Code::Invalid);
-        }
-        Ok((OrderedWritten { written, ahead }, Bytes::new()))
+        Ok((OrderedWritten { written, ahead }, named))
     }
 
     /// Whether the version of a live write is ahead, so that later writes must be told of it. A
-    /// client cannot know that its own clock is wrong, and a minimal client declares nothing, so
-    /// the cluster's clock is checked too.
+    /// client cannot know that its own clock is wrong, and may declare nothing, so the cluster's
+    /// clock is checked too.
     fn is_ahead(&self, version: Version, declared: Option<bool>) -> bool {
         let lead = Duration::from_nanos(version.0.saturating_sub(self.cx.clocks.now()));
         match declared {

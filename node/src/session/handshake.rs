@@ -3,9 +3,9 @@
 //! Invariants: a peer of another cluster, a peer that expects another node, and a peer that claims
 //! a node id without the certificate of that node each get a close code of their own. A refused
 //! peer gets that code before its stream ends. Both sides speak the lower of their two minor
-//! versions, and only a minimal client may speak one below the oldest. The stream of `Hello`
-//! continues as the peer's first lane, unless the connection is direct. [`crate::server`] limits
-//! how long the handshake may take.
+//! versions, and a peer below the oldest is refused. The stream of `Hello` continues as the peer's
+//! first lane, unless the connection is direct. [`crate::server`] limits how long the handshake may
+//! take.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -15,7 +15,7 @@ use quorate_certs::PeerError;
 use quorate_protocol::{
     code::Close,
     frame::{Frame, FrameError, MAX_FRAME},
-    hello::{Hello, Introduction, MINIMAL_MINOR, OLDEST_MINOR, Welcome},
+    hello::{Hello, Introduction, OLDEST_MINOR, Welcome},
     id::{ClusterId, NodeId},
     succession::Kin,
 };
@@ -154,17 +154,14 @@ pub(crate) async fn handshake(
     let first = reader.next().await?.ok_or(StreamError::Ended)?;
     let hello: Hello = first.message()?;
 
-    let is_minimal = hello.minor == MINIMAL_MINOR && !identity.is_node();
-    if hello.minor < OLDEST_MINOR && !is_minimal {
+    if hello.minor < OLDEST_MINOR {
         return Err(HandshakeRefusal::Version { who: identity.to_string(), minor: hello.minor });
     }
 
     shared.service.knock(&identity, &hello, addr).await.map_err(HandshakeRefusal::Closed)?;
     let ours = shared.service.greeting();
     let minor = hello.minor.min(ours.minor);
-    let introduced = minor != MINIMAL_MINOR;
-    let introduction =
-        if introduced { first.message_with_more::<Hello, Introduction>()?.1 } else { None };
+    let (_, introduction) = first.message_with_more::<Hello, Introduction>()?;
     let introduction = introduction.map(Arc::new);
     let peer = Peer { identity, node: hello.node, addr, minor, session, introduction };
 
@@ -173,7 +170,7 @@ pub(crate) async fn handshake(
     }
     // A node of the cluster that this one was recovered from still gets `Welcome`, and is refused
     // only after it.
-    let outdated = ours.cluster.kin(hello.cluster) == Kin::Predecessor && introduced;
+    let outdated = ours.cluster.kin(hello.cluster) == Kin::Predecessor;
     if !outdated {
         check(&hello, &ours, &peer)?;
     }
@@ -201,10 +198,8 @@ pub(crate) async fn handshake(
     };
 
     writer.set_priority(Class::Control.priority());
-    let mut answer = Frame::new(first.id, &welcome, Bytes::new())?;
-    if introduced {
-        answer = answer.with_more(&*shared.service.introduction())?;
-    }
+    let answer = Frame::new(first.id, &welcome, Bytes::new())?;
+    let answer = answer.with_more(&*shared.service.introduction())?;
     let acceptor = Acceptor::new(quic.clone(), shared.service.neighbours());
     writer.write(&[answer]).await?;
 

@@ -117,8 +117,7 @@ pub enum MapChange {
     Token(Token),
     /// The token of this name is gone. Never sent to clients.
     TokenGone(String),
-    /// Fields were dropped, and their measurement too if it has no others. Minimal clients get the
-    /// whole map instead, because they cannot decode this change.
+    /// Fields were dropped, and their measurement too if it has no others.
     FieldsGone {
         /// Their database.
         database: DatabaseId,
@@ -143,8 +142,7 @@ pub enum MapChange {
     /// The operators' wishes, such as drains, have changed. Never sent to clients.
     Wishes(Wishes),
     /// A policy now has its own list of fields, or the properties of that list have changed, such
-    /// as whether it is complete. The fields in the list are unaffected. Minimal clients get
-    /// neither this variant nor the next three.
+    /// as whether it is complete. The fields in the list are unaffected.
     Schema(PolicySchema),
     /// A policy's own list of fields was removed.
     SchemaGone {
@@ -348,19 +346,6 @@ impl MapChange {
                 | Self::ManyFields
                 | Self::Forgetting(_)
                 | Self::ManyMeasurements
-        )
-    }
-
-    /// Whether this changes a policy's own list of fields. Minimal clients cannot decode such a
-    /// change.
-    #[must_use]
-    pub const fn is_of_schema(&self) -> bool {
-        matches!(
-            self,
-            Self::Schema(_)
-                | Self::SchemaGone { .. }
-                | Self::PolicyFields { .. }
-                | Self::PolicyFieldsGone { .. }
         )
     }
 

@@ -1,9 +1,9 @@
 //! The lists of measurements and fields, with their ids and types, that the cluster map keeps for
 //! each database and retention policy.
 //!
-//! Each database has one list, with the first id and type of every field name. A minimal client
-//! knows only that list. While the database has one policy, the list also serves that policy.
-//! Once there is a second policy, each policy gets its own list, a [`PolicySchema`].
+//! Each database has one list, with the first id and type of every field name. While the database
+//! has one policy, the list also serves that policy. Once there is a second policy, each policy
+//! gets its own list, a [`PolicySchema`].
 //!
 //! Invariants: an id stands for one name and type, and the database lists every field name of its
 //! policies. Policies use the same id for the same name and type, unless one of them has dropped

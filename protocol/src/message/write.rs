@@ -54,7 +54,7 @@ pub struct HintAnswer {
 
 /// The answer to [`Write`], with separate results for the owner's copy and for each hint.
 ///
-/// Except for a minimal client, the payload names the rows that a deletion covers
+/// The payload names the rows that a deletion covers
 /// ([`CoveredRows`](crate::deletion::CoveredRows)). The results then refer only to the remaining
 /// values. It also names any rows that made the node refuse the write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,10 +72,10 @@ pub struct Written {
     pub buffered: bool,
 }
 
-/// A [`Write`] with one more field, which a minimal client leaves out. It has the same op.
+/// A [`Write`] with one more field, which a client may leave out. It has the same op.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedWrite {
-    /// The fields that a minimal client also knows.
+    /// The fields that every write has.
     pub write: Write,
     /// Whether the batch's version is ahead of the sender's clock. Other writers must then learn
     /// that version, so that their later writes get higher ones.
@@ -85,7 +85,7 @@ pub struct OrderedWrite {
 /// The answer to [`OrderedWrite`]: a [`Written`] with one more field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedWritten {
-    /// The fields that a minimal client also knows.
+    /// The fields that every answer has.
     pub written: Written,
     /// The highest version that other connections have written to this node with `is_ahead` set,
     /// which marks a version that is ahead of its writer's clock. To overwrite the values of those

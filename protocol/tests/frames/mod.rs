@@ -102,7 +102,7 @@ pub(crate) fn cases() -> Vec<Case> {
             "hello",
             1,
             Hello {
-                minor: 0,
+                minor: 11,
                 features: 0,
                 cluster: ClusterId(0),
                 node: NodeId(0),
@@ -114,7 +114,7 @@ pub(crate) fn cases() -> Vec<Case> {
             "welcome",
             1,
             Welcome {
-                minor: 0,
+                minor: 11,
                 features: 0,
                 cluster: ClusterId(0xfeed),
                 node: NodeId(2),

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     service::NodeServices,
-    session::{Peer, ReplySink},
+    session::ReplySink,
     shard::{self, ScanError, ScanFilter, SeriesParts, TimeSlice},
 };
 
@@ -75,22 +75,12 @@ impl PageSource for shard::Scan {
 
 impl NodeServices {
     /// Streams the answer to a scan. If the reader names an epoch, the shard must be in that epoch.
-    pub(crate) async fn scan(
-        &self,
-        peer: &Peer,
-        request: Scan,
-        epoch: Option<Epoch>,
-        reply: ReplySink,
-    ) {
+    pub(crate) async fn scan(&self, request: Scan, epoch: Option<Epoch>, reply: ReplySink) {
         let Scan { shard, meta_index, measurement, tags, fields, from, to, after, limit, rows } =
             request;
 
         let wanted = (measurement.as_deref(), from, to);
-        let checked = if peer.is_minimal() {
-            self.readable_for_minimal_client(shard, meta_index, wanted, epoch).await
-        } else {
-            self.readable_in(shard, meta_index, wanted, epoch).await
-        };
+        let checked = self.readable_in(shard, meta_index, wanted, epoch).await;
         let access = match checked.and_then(|()| self.access(shard)) {
             Ok(access) => access,
             Err(failure) => return reply.fail(failure).await,
@@ -99,14 +89,13 @@ impl NodeServices {
         let condition = EncodedCondition::of_tags(&tags);
         let page_bytes = read_chunk_bytes(limit, rows);
         let seat = self.shards.seat(class_of(after.as_ref()), page_bytes, condition.compiled_bytes);
-        let takes_bundles = !peer.is_minimal();
         let filter = ScanFilter {
             measurement,
             fields,
             from,
             to,
             page_bytes,
-            takes_bundles,
+            takes_bundles: true,
             ..ScanFilter::default()
         };
 

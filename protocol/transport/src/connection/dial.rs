@@ -23,7 +23,7 @@ use quorate_protocol::{
     boxed,
     code::Close,
     frame::{Frame, FrameError, Message},
-    hello::{ALPN, Hello, Introduction, MINIMAL_MINOR, MINOR, OLDEST_MINOR, Welcome},
+    hello::{ALPN, Hello, Introduction, MINOR, OLDEST_MINOR, Welcome},
     id::{ClusterId, NodeId},
     message::Failure,
     succession::Kin,
@@ -454,11 +454,9 @@ impl Dialer {
         let offer = self.env.sockets.neighbours().and_then(|all| DirectOffer::new(all, &quic));
         let Local { minor, cluster, node } = local;
         let hello = Hello { minor, features: 0, cluster, node, expect };
-        let introduction = (minor != MINIMAL_MINOR).then(|| self.introduction());
+        let introduction = self.introduction();
         let answer = match lanes.first_mut() {
-            Some((writer, reader)) => {
-                exchange_hello(writer, reader, &hello, introduction.as_deref()).await
-            }
+            Some((writer, reader)) => exchange_hello(writer, reader, &hello, &introduction).await,
             None => Err(StreamError::Ended),
         };
 
@@ -553,12 +551,9 @@ async fn exchange_hello(
     writer: &mut FrameWriter,
     reader: &mut FrameReader,
     hello: &Hello,
-    introduction: Option<&Introduction>,
+    introduction: &Introduction,
 ) -> Result<Frame, StreamError> {
-    let mut frame = Frame::new(0, hello, Bytes::new())?;
-    if let Some(introduction) = introduction {
-        frame = frame.with_more(introduction)?;
-    }
+    let frame = Frame::new(0, hello, Bytes::new())?.with_more(introduction)?;
     writer.write(&[frame]).await?;
     let answer = reader.next().await?.ok_or(StreamError::Ended)?;
     if answer.op == Failure::OP {
@@ -616,7 +611,7 @@ fn check(
         );
         return Err((Close::Protocol, ConnectError::Garbled { addr, detail }));
     }
-    if welcome.minor < OLDEST_MINOR.min(local.minor) {
+    if welcome.minor < OLDEST_MINOR {
         return Err((Close::Version, ConnectError::Version { addr }));
     }
     if !local.is_ours(welcome.cluster) {

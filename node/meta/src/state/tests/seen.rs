@@ -2,7 +2,7 @@
 //! the map without what it may not see.
 
 use quorate_certs::{Identity, Role, Roles};
-use quorate_protocol::map::{MapDelta, MapUpdate, apply_updates};
+use quorate_protocol::map::{MapDelta, apply_updates};
 
 use super::{
     delta::{commands, history},
@@ -29,12 +29,6 @@ fn cut(map: &ClusterMap, who: &Identity) -> ClusterMap {
     cut
 }
 
-/// Whether a minimal client can read an update. It knows the first nine kinds of change.
-fn is_released(update: &[u8]) -> bool {
-    let MapUpdate::Delta(delta) = postcard::from_bytes(update).unwrap() else { return true };
-    delta.changes.iter().all(|change| postcard::to_vec(change).unwrap()[0] < 9)
-}
-
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
@@ -57,9 +51,7 @@ proptest! {
         for (two, look) in maps.windows(2).zip(looks.into_iter().chain([true]).cycle()) {
             map_history.publish(&two[1], vec![MapDelta::between(&two[0], &two[1])]);
             for (have, who) in have.iter_mut().zip(&who).filter(|_| look) {
-                let news = visible(map_history.since_for(have.index, false), who);
-                prop_assert!(news.updates.iter().all(|(_, update)| is_released(update)));
-                let news = news.joined();
+                let news = visible(map_history.since(have.index), who).joined();
                 if let Some(newer) = apply_updates(have, &news).unwrap() {
                     *have = newer;
                 }
