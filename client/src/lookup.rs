@@ -18,7 +18,7 @@ pub(crate) fn database<'m>(map: &'m ClusterMap, name: &str) -> Result<&'m Databa
 }
 
 /// Fails if the database is being restored from a backup, and so must not be written to or deleted
-/// from. The client checks this itself, because nodes of earlier releases do not.
+/// from. Nodes refuse such a write too, but a spool must know from the map alone when to retry.
 pub(crate) fn check_changeable(database: &Database) -> Result<(), Error> {
     let Some(unfinished) = Unfinished::of(database) else { return Ok(()) };
     let facts = format!("database {} is being restored", unfinished.name);

@@ -28,7 +28,7 @@ use quorate_protocol::id::NodeId;
 use quorate_transport::env::Clock;
 
 pub(crate) use self::{
-    ask::{ReadTimesAndGrace, ReadTimesAndJump, TimesAndGrace, TimesAndJump},
+    ask::{ReadTimesAndJump, TimesAndJump},
     long_jump::LongJump,
     trusted::ExpiryTime,
 };

@@ -36,9 +36,9 @@ use quorate_protocol::{
     hello::{Hello, Introduction},
     id::{ClusterId, Epoch, NodeId},
     message::{
-        Compare, Digest, DiskVitals, Failure, Follow, Gather, Hints, List, ListUnion, Locate,
-        Measure, MetaGet, MetaSync, MetaWatch, Ping, Probe, Pull, ReadImage, Repair, Scan, Select,
-        Status, Survey,
+        Compare, Digest, Failure, Follow, Gather, Hints, List, ListUnion, Locate, Measure, MetaGet,
+        MetaSync, MetaWatch, Ping, Probe, Pull, ReadImage, Repair, Scan, Select, Status, Survey,
+        Vitals,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -126,7 +126,7 @@ impl Service for NodeService {
         }
     }
 
-    fn vitals(&self, asker: NodeId) -> Option<DiskVitals> {
+    fn vitals(&self, asker: NodeId) -> Option<Vitals> {
         Some(self.services.disk_health.vitals(asker))
     }
 
@@ -271,9 +271,7 @@ impl Service for NodeService {
                 Scan::OP => return stream_in_epoch!(Scan, scan),
                 Select::OP => {
                     return match query::select_op::decode(&request) {
-                        Ok((body, epoch, cut)) => {
-                            services.select(body, epoch, cut, peer.minor, reply).await
-                        }
+                        Ok((body, epoch, cut)) => services.select(body, epoch, cut, reply).await,
                         Err(error) => reply.fail(malformed(&services, &error)).await,
                     };
                 }
@@ -282,7 +280,7 @@ impl Service for NodeService {
                 Locate::OP => return stream!(Locate, locate),
                 Gather::OP => {
                     return match request.message_with_more::<Gather, u32>() {
-                        Ok((body, cut)) => services.gather(body, cut, peer.minor, reply).await,
+                        Ok((body, cut)) => services.gather(body, cut, reply).await,
                         Err(error) => reply.fail(malformed(&services, &error)).await,
                     };
                 }

@@ -201,8 +201,7 @@ impl Predicate {
         if [&self.measurement, &self.field].into_iter().flatten().any(Bytes::is_empty) {
             return Err(DeletionError::EmptyName);
         }
-        // A deletion goes into the metadata's log, which nodes of protocol 1.9 must be able to
-        // read.
+        // Nodes replay the metadata's log, and every release must come to the same verdict.
         if self.tags.has_measurement_set() {
             return Err(DeletionError::MeasurementSet);
         }

@@ -16,7 +16,7 @@ pub const ALPN: &[u8] = b"quorate/1";
 /// The highest minor version this side speaks.
 pub const MINOR: u16 = 11;
 /// The lowest minor version that a peer may speak.
-pub const OLDEST_MINOR: u16 = 9;
+pub const OLDEST_MINOR: u16 = 10;
 
 /// The first message on a connection, which the side that dialled sends. Op `0x0001`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

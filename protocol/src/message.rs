@@ -109,7 +109,7 @@ pub use self::{
         ReadHandover, ShardPosition, TurnKept,
     },
     usage::{Measure, Measured, Measures},
-    vitals::{DiskVitals, ReadDiskVitals, ReadVitals, Vitals},
+    vitals::{ReadVitals, Vitals},
     write::{
         Answer, Deliver, Delivered, Fate, HandOn, HandedOn, HintAnswer, HintFate, HintFated,
         HintItem, Mark, Marked, OrderedWrite, OrderedWritten, Write, Written,

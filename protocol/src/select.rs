@@ -77,16 +77,6 @@ impl Selection {
         Self { output, grouping: Some(Box::new(grouping)), ..self }
     }
 
-    /// Leaves out what a node that speaks this minor version of the protocol does not know. Its
-    /// tables then lack some columns, which [`Table::fits`] detects.
-    #[doc(hidden)]
-    pub fn restrict_to(&mut self, minor: u16) {
-        if let Some(grouping) = self.grouping.as_mut().filter(|_| minor < Grouping::STATES_MINOR) {
-            grouping.deviations = false;
-            grouping.areas = false;
-        }
-    }
-
     /// Returns `First` or `Last` if this is a grouped selection that needs only the first or only
     /// the last value of each series, and otherwise `None`.
     #[must_use]
@@ -182,9 +172,6 @@ pub struct Grouping {
 }
 
 impl Grouping {
-    /// The minor version of the protocol from which tables can have deviations and areas.
-    const STATES_MINOR: u16 = 10;
-
     /// A grouping by these tags and windows that computes only the counts.
     #[must_use]
     pub const fn new(grid: Grid, tags: Vec<Bytes>) -> Self {

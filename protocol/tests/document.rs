@@ -65,8 +65,6 @@ fn types() -> Types {
     types.add::<Introduction>();
     types.add::<OrderedWrite>();
     types.add::<OrderedWritten>();
-    types.add::<ReadDiskVitals>();
-    types.add::<DiskVitals>();
     types.add::<FollowMatching>();
     types.add::<Notice>();
     types.add::<MemoryUse>();

@@ -4,7 +4,7 @@
     tests/compatibility/rolling_upgrade.py OLD NEW
 
 The cluster goes up and back before its last node. Then it goes up for good. The commands and gateways of both
-releases write at quorum all the while. OLD is 0.1.12. If a check fails, the logs are kept.
+releases write at quorum all the while. OLD is 0.1.12 or later. If a check fails, the logs are kept.
 
 Invariant: no write fails, and every read at quorum has all values that were acknowledged before it, and none that were deleted.
 """

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use quorate_client::{Client, Level, Point, Query, WriteOptions};
 use quorate_protocol::{
     id::{MetaIndex, NodeId},
-    message::{DiskVitals, ReadDiskVitals, ReadVitals, Scan},
+    message::{ReadVitals, Scan, Vitals},
 };
 use quorate_status::Snapshot;
 use quorate_tests::harness::{
@@ -110,10 +110,10 @@ fn gateways_leave_a_slow_disk_within_ten_seconds_and_return_when_it_is_well() {
     });
 }
 
-async fn disk_vitals(raw: &Raw, gateway: &Client, node: NodeId) -> DiskVitals {
+async fn vitals(raw: &Raw, gateway: &Client, node: NodeId) -> Vitals {
     let connection = raw.connect(&gateway.map(), node).await;
     let deadline = Instant::now() + SECOND;
-    connection.request(&ReadDiskVitals {}, Bytes::new(), deadline).await.unwrap().0
+    connection.request(&ReadVitals {}, Bytes::new(), deadline).await.unwrap().0
 }
 
 /// Keeps a read waiting on the node for a map that never comes.
@@ -155,8 +155,8 @@ fn a_slow_disk_is_found_although_reads_on_the_other_nodes_wait_for_the_map() {
                 export_query(&gateway, query).await.unwrap();
             }
             sleep(SECOND).await;
-            assert!(disk_vitals(&raw, &gateway, TWO).await.vitals.blocked_read_ms > 0);
-            disk_vitals(&raw, &gateway, ONE).await
+            assert!(vitals(&raw, &gateway, TWO).await.blocked_read_ms > 0);
+            vitals(&raw, &gateway, ONE).await
         };
         let found = tokio::select! {
             biased;
@@ -164,37 +164,9 @@ fn a_slow_disk_is_found_although_reads_on_the_other_nodes_wait_for_the_map() {
             _ = waits => unreachable!(),
         };
         assert!(found.has_slow_reads && found.request_ms >= Some(40), "{found:?}");
-        assert_eq!((found.usual_request_ms, found.vitals.blocked_read_ms), (Some(1), 0));
+        assert_eq!((found.usual_request_ms, found.blocked_read_ms), (Some(1), 0));
         assert!(gauges.sum("quorate_information") > informations);
         assert!(cluster.node(ONE).view().health().to_json().contains("slow_reads"));
-
-        // A client of an earlier version gets no field that it does not know.
-        raw.set_minor(ReadDiskVitals::MINOR - 1);
-        let connection = raw.connect(&gateway.map(), ONE).await;
-        let deadline = Instant::now() + SECOND;
-        let (vitals, _) = connection.request(&ReadVitals {}, Bytes::new(), deadline).await.unwrap();
-        assert_eq!(vitals.blocked_read_ms, 0);
-        assert!(connection.request(&ReadDiskVitals {}, Bytes::new(), deadline).await.is_err());
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn members_of_an_earlier_version_are_left_out_of_the_comparison() {
-    simulated(async {
-        let (mut cluster, [gateway, _]) = start(4, 1).await;
-        cluster.stop(TWO).await;
-        cluster.set_minor(TWO, ReadDiskVitals::MINOR - 1);
-        cluster.restart(TWO).await;
-        sleep(SECOND * 15).await;
-        cluster.spoil_disk(ONE, disk(80, 8));
-        cluster.spoil_disk(THREE, disk(5, 0));
-
-        refresh_for(SECOND * 9, &gateway, Level::Quorum).await;
-        let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
-        let found = disk_vitals(&raw, &gateway, ONE).await;
-        assert!(found.has_slow_reads && found.usual_request_ms >= Some(5), "{found:?}");
-        assert_eq!(gateway.admin().slow_nodes(), [ONE]);
         cluster.finish().await;
     });
 }

@@ -188,7 +188,7 @@ fn a_node_refuses_clients_and_nodes_before_the_oldest_minor_version() {
                 // The log limits the rate of refusals.
                 sleep(Duration::from_secs(61)).await;
                 let logged = log.take();
-                let expected = format!("1.{minor}, and this node needs 1.9 or later: upgrade it");
+                let expected = format!("1.{minor}, and this node needs 1.10 or later: upgrade it");
                 assert!(logged.contains(&expected), "{logged}");
             }
         }

@@ -7,7 +7,7 @@
 //! If the filter includes a list of tag values, and the measurement has many more series than the
 //! list has values, the index is queried for that list in *sublists* that each fit into a request.
 //! If the list is the whole filter, a scan sends the sublists with its reads instead, and lists no
-//! keys. All these requests are ordinary ones, which nodes of every version understand.
+//! keys.
 //!
 //! Invariant: the answers are those of the underlying source, in the same order, without the series
 //! that fail the filter.

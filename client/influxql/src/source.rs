@@ -69,12 +69,6 @@ pub trait Source: Send + Sync + 'static {
         None
     }
 
-    /// Whether a query may name a set of measurements in its condition. Otherwise each measurement
-    /// of a statement is read separately.
-    fn reads_measurement_sets(&self) -> bool {
-        false
-    }
-
     /// Stores points. It is an error if some are too old for the policy.
     fn write<'a>(
         &'a self,
@@ -119,7 +113,6 @@ macro_rules! forward {
     (@list $inner:expr) => { forward!($inner, list(query: quorate_client::Query, listed: Listed) -> Items<Bytes>); };
     (@within $inner:expr) => { forward!($inner, within(query: &quorate_client::Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)>); };
     (@listing_after $inner:expr) => { forward!($inner, listing_after(name: Bytes) -> Option<Arc<dyn Source>>); };
-    (@reads_measurement_sets $inner:expr) => { forward!($inner, reads_measurement_sets() -> bool); };
     (@look_back_floor $inner:expr) => { forward!($inner, look_back_floor() -> Option<i64>); };
     (@copies $inner:expr) => { forward!($inner, copies(measurement: &[u8]) -> bool); };
     (@skip_failed $inner:expr) => { forward!($inner, skip_failed(measurement: &[u8], error: Error) -> Result<(), Error>); };

@@ -4,7 +4,7 @@
 
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
-use quorate_protocol::{aggregate::Windows, boxed, select::Condition};
+use quorate_protocol::{aggregate::Windows, boxed};
 
 use super::Client;
 use crate::{
@@ -326,13 +326,6 @@ impl Client {
     #[must_use]
     pub fn read_deadline(&self, timeout: Duration) -> read::Deadline {
         read::Deadline::after(timeout).of(Arc::downgrade(&self.core))
-    }
-
-    /// Whether the nodes that this client is connected to can read a set of measurements.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn reads_measurement_sets(&self) -> bool {
-        self.core.all_speak(Condition::MEASUREMENT_SETS_MINOR)
     }
 
     /// Returns the sensible range of [`ReadOptions::bytes`] for a query: from the minimum that

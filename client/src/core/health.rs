@@ -93,13 +93,6 @@ impl ClientCore {
         self.pool.peer(node)?.connection()
     }
 
-    /// Whether the client has connections, and all of them speak at least this minor version.
-    pub(crate) fn all_speak(&self, minor: u16) -> bool {
-        let connections = self.live().into_iter().filter_map(|node| self.connection(node));
-        let least = connections.map(|connection| connection.welcome().minor).min();
-        least.is_some_and(|least| least >= minor)
-    }
-
     /// Waits until the first dial of every node has succeeded or failed, and returns whether all
     /// have. If most nodes are up, the wait is short, because a dead node never answers a dial.
     pub(crate) fn first_dials(&self, deadline: Instant) -> impl Future<Output = bool> {

@@ -17,7 +17,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{
     code::Code,
     id::{MetaIndex, NodeId},
-    message::{DiskVitals, ReadDiskVitals, ReadVitals},
+    message::{ReadVitals, Vitals},
 };
 use quorate_transport::{connection::Connection, pool::PeerHandle, usage::NodeTraffic};
 use tokio::{
@@ -331,13 +331,8 @@ pub(super) fn next_check(begun: Instant) -> Instant {
     Instant::now() + begun.elapsed().clamp(MIN_PATIENCE, MIN_PATIENCE * 5)
 }
 
-/// Asks a node for its vitals, which are its disk latencies and its map index. A node of protocol
-/// 1.9 reports fewer latencies.
-pub(super) async fn read_vitals(connection: &Connection, deadline: Instant) -> Option<DiskVitals> {
-    if connection.welcome().minor >= ReadDiskVitals::MINOR {
-        return Some(connection.request(&ReadDiskVitals {}, Bytes::new(), deadline).await.ok()?.0);
-    }
-
+/// Asks a node for its vitals, which are its disk latencies and its map index.
+pub(super) async fn read_vitals(connection: &Connection, deadline: Instant) -> Option<Vitals> {
     let (vitals, _) = connection.request(&ReadVitals {}, Bytes::new(), deadline).await.ok()?;
-    Some(DiskVitals { vitals, ..DiskVitals::default() })
+    Some(vitals)
 }

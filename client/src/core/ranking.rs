@@ -14,10 +14,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use quorate_protocol::{
-    id::NodeId,
-    message::{DiskVitals, Vitals},
-};
+use quorate_protocol::{id::NodeId, message::Vitals};
 use quorate_transport::usage::NodeTraffic;
 use tokio::time::Instant;
 
@@ -81,7 +78,6 @@ pub(super) struct ProbeFinding {
     pub(super) downloaded: u64,
     pub(super) losses: PacketLosses,
     pub(super) vitals: Vitals,
-    pub(super) has_slow_reads: bool,
 }
 
 /// The packets that a connection has lost, and the bytes that it has carried in the same period.
@@ -100,15 +96,15 @@ impl PacketLosses {
 impl ProbeFinding {
     /// Takes a node's figures without the waits that the other members' disks would cause too. A
     /// node with cold reads then does not look blocked beside idle nodes with equal disks.
-    pub(super) fn of(answer: &DiskVitals) -> Self {
+    pub(super) fn of(answer: &Vitals) -> Self {
         let request_ms = answer.usual_request_ms.unwrap_or(0);
         let usual_wait_ms = request_ms.saturating_mul(USUAL_QUEUE).min(MAX_USUAL_WAIT_MS);
         let vitals = Vitals {
-            sync_ms: answer.vitals.sync_ms.saturating_sub(usual_wait_ms * REQUESTS_PER_SYNC),
-            blocked_read_ms: answer.vitals.blocked_read_ms.saturating_sub(usual_wait_ms),
-            ..answer.vitals
+            sync_ms: answer.sync_ms.saturating_sub(usual_wait_ms * REQUESTS_PER_SYNC),
+            blocked_read_ms: answer.blocked_read_ms.saturating_sub(usual_wait_ms),
+            ..*answer
         };
-        Self { vitals, has_slow_reads: answer.has_slow_reads, ..Self::default() }
+        Self { vitals, ..Self::default() }
     }
 
     /// Ranks the probed node against `usual`, the finding for a typical node.
@@ -136,7 +132,7 @@ impl ProbeFinding {
         if self.vitals.is_withdrawn
             || is_late
             || is_lossy
-            || (self.has_slow_reads && !usual.has_slow_reads)
+            || (self.vitals.has_slow_reads && !usual.vitals.has_slow_reads)
             || exceeds(|vitals| vitals.blocked_read_ms)
         {
             HealthRank::Stalled
@@ -157,6 +153,7 @@ impl ProbeFinding {
             meta_index: median(all().map(|finding| Reverse(finding.vitals.meta_index)), asked)?.0,
             sync_ms: median(all().map(|finding| finding.vitals.sync_ms), asked)?,
             blocked_read_ms: median(all().map(|finding| finding.vitals.blocked_read_ms), asked)?,
+            has_slow_reads: median(all().map(|finding| finding.vitals.has_slow_reads), asked)?,
             ..Vitals::default()
         };
         let losses = PacketLosses {
@@ -168,7 +165,6 @@ impl ProbeFinding {
             downloaded: 0,
             losses,
             vitals,
-            has_slow_reads: median(all().map(|finding| finding.has_slow_reads), asked)?,
         })
     }
 }

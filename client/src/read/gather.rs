@@ -130,14 +130,11 @@ impl ShardRequestBatcher {
 async fn fetch(
     core: &ClientCore,
     node: NodeId,
-    mut request: Gather,
+    request: Gather,
     cut: Option<u32>,
     senders: Vec<oneshot::Sender<ShardSection>>,
 ) -> Option<()> {
     let connection = core.connection(node)?;
-    if let Question::Select { selection, .. } = &mut request.question {
-        selection.restrict_to(connection.welcome().minor);
-    }
 
     metrics::counter!("quorate_client_query_pages_total").increment(1);
     core.note_request();

@@ -105,7 +105,7 @@ pub(super) fn locate(
     preparation: ReadPreparation,
 ) -> ResultReceiver<usize> {
     let query = Query { limit: None, limit_per_series: None, ..query.clone() };
-    list(core, &query, listed, shards, core.all_speak(Locate::MINOR), preparation)
+    list(core, &query, listed, shards, true, preparation)
 }
 
 fn list(

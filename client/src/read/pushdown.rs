@@ -276,10 +276,6 @@ impl PagedRequest for Select {
         }
     }
 
-    fn restrict_to(&mut self, minor: u16) {
-        self.selection.restrict_to(minor);
-    }
-
     fn is_complete(reply: &Selected) -> bool {
         reply.complete
     }

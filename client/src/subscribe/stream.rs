@@ -154,8 +154,7 @@ async fn listen(
     request: Follow,
 ) -> Result<(), FollowError> {
     let has_bodies = request.shards.iter().any(|shard| shard.bodies != Bodies::None);
-    let can_filter = connection.welcome().minor >= FollowMatching::MINOR;
-    let condition = shared.options.condition.clone().filter(|_| has_bodies && can_filter);
+    let condition = shared.options.condition.clone().filter(|_| has_bodies);
 
     // Set when the listener stops: true if the request must be sent again, false if the node has
     // sent a wrong batch.
@@ -258,7 +257,7 @@ fn parse(
     let is_whole =
         encoded.bytes().len() == notice.length as usize && encoded.checksum() == notice.checksum;
     let wanted = match &shared.matcher {
-        // A node of protocol 1.9 sends all series, and a later one may send too many.
+        // To bound its work, a node may send series that fail the condition.
         Some(matcher) => encoded
             .with_series(&|key| matcher.decide(key) == Some(true))
             .map_err(|_| FollowError::Wrong)?,

@@ -208,6 +208,18 @@ mod tests {
         );
     }
 
+    /// A cluster that was stopped for its upgrade still has the old versions on disk.
+    #[test]
+    fn a_recorded_version_below_the_oldest_holds_up_only_later_changes() {
+        let two = map(&[NodeState::Active, NodeState::Active]);
+        let spoken = BTreeMap::from([(NodeId(1), OLDEST_MINOR + 1), (NodeId(2), 1)]);
+        let gate = VersionGate { spoken: Mutex::new(spoken), ..VersionGate::default() };
+
+        assert!(gate.check_minor(&two, OLDEST_MINOR, None).is_ok());
+        assert!(gate.check_minor(&two, OLDEST_MINOR + 1, None).is_err());
+        assert!(gate.is_news(NodeId(2), OLDEST_MINOR + 1));
+    }
+
     #[test]
     fn who_has_left_holds_nothing_up() {
         let one = map(&[NodeState::Active, NodeState::Removed]);

@@ -18,35 +18,6 @@ use tokio::{task::JoinSet, time::Instant};
 use super::{ClockReading, ClusterClock, LongJump};
 use crate::meta::Meta;
 
-/// A [`ReadTimes`] on a connection of protocol 1.10 or later. It has the same op and bytes.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct ReadTimesAndGrace {}
-
-/// The answer to [`ReadTimesAndGrace`].
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct TimesAndGrace {
-    pub(crate) times: TimesRead,
-    /// The node's `retention_grace_s`, in ns.
-    pub(crate) grace_ns: u64,
-}
-
-impl ReadTimesAndGrace {
-    /// The first minor version of the protocol that has the appended field.
-    pub(crate) const MINOR: u16 = 10;
-}
-
-impl Message for ReadTimesAndGrace {
-    const OP: u16 = ReadTimes::OP;
-}
-
-impl Message for TimesAndGrace {
-    const OP: u16 = TimesRead::OP;
-}
-
-impl Request for ReadTimesAndGrace {
-    type Reply = TimesAndGrace;
-}
-
 /// A [`ReadTimes`] on a connection of protocol 1.11 or later. It has the same op and bytes.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct ReadTimesAndJump {}
@@ -54,7 +25,7 @@ pub(crate) struct ReadTimesAndJump {}
 /// The answer to [`ReadTimesAndJump`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct TimesAndJump {
-    pub(crate) rest: TimesAndGrace,
+    pub(crate) times: TimesRead,
     pub(crate) long_jump: Option<LongJump>,
 }
 
@@ -127,8 +98,7 @@ impl ClusterClock {
 
         // Without an answer, the last reading stays in use.
         let answer = read_times(connection, deadline).await;
-        let Some(TimesAndJump { rest, long_jump }) = answer else { return };
-        let TimesAndGrace { times, grace_ns } = rest;
+        let Some(TimesAndJump { times, long_jump }) = answer else { return };
         self.floor.record_member_floor(connection.node(), &times);
 
         let error_ns = self.own.steady_ns().saturating_sub(asked_ns) / 2;
@@ -137,7 +107,7 @@ impl ClusterClock {
             wall_ns: times.clock.wall_ns,
             trusted_ns: times.trusted_ns,
             long_jump,
-            grace_ns,
+            grace_ns: times.grace_ns,
             at_ns,
             error_ns,
             connection: connection.stable_id(),
@@ -146,19 +116,13 @@ impl ClusterClock {
     }
 }
 
-/// Asks a member for its times. One that cannot report its grace gets 0.
+/// Asks a member for its times. A member of protocol 1.10 reports no long jump.
 async fn read_times(connection: &Connection, deadline: Instant) -> Option<TimesAndJump> {
-    let minor = connection.welcome().minor;
-    if minor >= ReadTimesAndJump::MINOR {
+    if connection.welcome().minor >= ReadTimesAndJump::MINOR {
         let answer = connection.request(&ReadTimesAndJump {}, Bytes::new(), deadline).await;
         return Some(answer.ok()?.0);
     }
 
-    let rest = if minor >= ReadTimesAndGrace::MINOR {
-        connection.request(&ReadTimesAndGrace {}, Bytes::new(), deadline).await.ok()?.0
-    } else {
-        let (times, _) = connection.request(&ReadTimes {}, Bytes::new(), deadline).await.ok()?;
-        TimesAndGrace { times, grace_ns: 0 }
-    };
-    Some(TimesAndJump { rest, long_jump: None })
+    let (times, _) = connection.request(&ReadTimes {}, Bytes::new(), deadline).await.ok()?;
+    Some(TimesAndJump { times, long_jump: None })
 }

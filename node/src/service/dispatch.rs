@@ -31,7 +31,7 @@ use quorate_protocol::{
 use super::{NodeServices, change::LostVote, malformed};
 use crate::{
     anti_entropy,
-    clock::{ReadTimesAndGrace, ReadTimesAndJump, TimesAndGrace, TimesAndJump},
+    clock::{ReadTimesAndJump, TimesAndJump},
     context::audit::{self, AuditEntry, describe},
     members::{directions, duplicates},
     meta::RaftOp,
@@ -73,16 +73,9 @@ pub(super) async fn dispatch(
         }),
         ReadTimes::OP if peer.minor >= ReadTimesAndJump::MINOR => {
             answer!(ReadTimesAndJump, |_body| async move {
-                let grace_ns = work.cx.config.retention_grace_ns();
-                let rest = TimesAndGrace { times: work.read_times(), grace_ns };
+                let times = work.read_times();
                 // The jump is read last, so that a time after it never comes without it.
-                Ok(without_payload(TimesAndJump { rest, long_jump: work.cx.clocks.long_jump() }))
-            })
-        }
-        ReadTimes::OP if peer.minor >= ReadTimesAndGrace::MINOR => {
-            answer!(ReadTimesAndGrace, |_body| async move {
-                let grace_ns = work.cx.config.retention_grace_ns();
-                Ok(without_payload(TimesAndGrace { times: work.read_times(), grace_ns }))
+                Ok(without_payload(TimesAndJump { times, long_jump: work.cx.clocks.long_jump() }))
             })
         }
         ReadTimes::OP => {

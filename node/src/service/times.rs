@@ -36,6 +36,7 @@ impl NodeServices {
             trusted_ns,
             floor_ns: clocks.floor.now(),
             reached: clocks.floor.reached(),
+            grace_ns: self.cx.config.retention_grace_ns(),
         }
     }
 

@@ -14,7 +14,7 @@ use quorate_protocol::{
     frame::Frame,
     hello::{Hello, Introduction, MINOR},
     id::{ClusterId, MetaIndex, NodeId, Version},
-    message::DiskVitals,
+    message::Vitals,
 };
 use quorate_transport::{config::TransportConfig, direct::Neighbours, env::BoxFuture};
 use tokio::sync::watch;
@@ -59,7 +59,7 @@ pub trait Service: Send + Sync + 'static {
 
     /// The node's health indicators for `ReadVitals`, taken from memory. If this returns `None`,
     /// the request goes to [`Self::call`] like any other.
-    fn vitals(&self, _asker: NodeId) -> Option<DiskVitals> {
+    fn vitals(&self, _asker: NodeId) -> Option<Vitals> {
         None
     }
 

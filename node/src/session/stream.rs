@@ -13,7 +13,7 @@ use quorate_protocol::{
     code::{Close, Code},
     frame::{Frame, FrameError, Message},
     message::{
-        Cancel, Ping, Pong, ReadDiskVitals, ReadVitals,
+        Cancel, Ping, Pong, ReadVitals,
         nature::{Class, is_long, is_query, keeps_payload},
     },
 };
@@ -299,11 +299,7 @@ impl RequestStream {
         if request.op == ReadVitals::OP
             && let Some(answer) = self.session.shared.service.vitals(self.session.peer.node)
         {
-            if self.session.peer.minor >= ReadDiskVitals::MINOR {
-                self.answer_at_once(request.id, &answer).await;
-            } else {
-                self.answer_at_once(request.id, &answer.vitals).await;
-            }
+            self.answer_at_once(request.id, &answer).await;
             return Ok(());
         }
 

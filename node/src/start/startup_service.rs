@@ -21,7 +21,7 @@ use quorate_protocol::{
     frame::Frame,
     hello::{Hello, Introduction},
     id::{ClusterId, MetaIndex, NodeId},
-    message::{DiskVitals, Failure},
+    message::{Failure, Vitals},
 };
 use quorate_transport::{connection::Dialer, direct::Neighbours, env::BoxFuture};
 use tokio::{sync::watch, time::timeout};
@@ -149,7 +149,7 @@ impl Service for StartupService {
         self.dialer.env().sockets.neighbours()
     }
 
-    fn vitals(&self, asker: NodeId) -> Option<DiskVitals> {
+    fn vitals(&self, asker: NodeId) -> Option<Vitals> {
         self.node.get()?.vitals(asker)
     }
 

@@ -34,9 +34,9 @@ use quorate_protocol::{
     frame::Message,
     id::NodeId,
     message::{
-        CheckPassword, Compare, Deliver, Digest, DiskVitals, Failure, Gather, Ingest, List,
-        ListDefinitions, ListUnion, Locate, Mark, Measure, Notice, Pull, ReadImage, Scan, Select,
-        Span, Tokens, Vitals, Write,
+        CheckPassword, Compare, Deliver, Digest, Failure, Gather, Ingest, List, ListDefinitions,
+        ListUnion, Locate, Mark, Measure, Notice, Pull, ReadImage, Scan, Select, Span, Tokens,
+        Vitals, Write,
     },
 };
 use tokio::time::{Instant, sleep};
@@ -102,7 +102,7 @@ impl DiskHealthMonitor {
     }
 
     /// Answers `ReadVitals`.
-    pub(crate) fn vitals(&self, asker: NodeId) -> DiskVitals {
+    pub(crate) fn vitals(&self, asker: NodeId) -> Vitals {
         // An idle node knows nothing about its disk, so a member's request makes it measure.
         if asker != NodeId(0) {
             self.probe.request_for_peer();
@@ -118,8 +118,9 @@ impl DiskHealthMonitor {
                 || self.replicas.data.was_gone(),
             sync_ms: millis(times.sync),
             blocked_read_ms: millis(times.blocked_read),
+            ..Vitals::default()
         };
-        self.reads.append_to(vitals)
+        self.reads.add_to(vitals)
     }
 
     /// Refuses a request that this node's disk would block, if the other nodes can serve it.

@@ -31,7 +31,7 @@ pub struct Follow {
 /// A [`Follow`] with a condition on tags behind it. It has the same op.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FollowMatching {
-    /// The fields that earlier minor versions also have.
+    /// The fields that every such request has.
     pub follow: Follow,
     /// The node leaves the series that fail this condition out of the batches that it sends. It may
     /// keep some, so the follower must test them too.
@@ -39,8 +39,6 @@ pub struct FollowMatching {
 }
 
 impl FollowMatching {
-    /// The first minor version of the protocol that has the condition.
-    pub const MINOR: u16 = 10;
     /// The maximum size of the encoded condition. It fits into a header beside [`MAX_FOLLOWED`]
     /// shards.
     pub const MAX_CONDITION_BYTES: usize = 16 << 10;

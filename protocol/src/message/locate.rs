@@ -23,11 +23,6 @@ pub struct Locate {
     pub union: ListUnion,
 }
 
-impl Locate {
-    /// The first minor version of the protocol that has the op.
-    pub const MINOR: u16 = 10;
-}
-
 /// A frame of the answer to [`Locate`]. Its payload has blocks of [`LocatedName`]s, each with its
 /// length before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

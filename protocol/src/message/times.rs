@@ -30,6 +30,8 @@ pub struct TimesRead {
     /// The highest version that the node has accepted. For this purpose, a version that was ahead
     /// of the clocks is capped at the clocks' time when it was accepted.
     pub reached: Version,
+    /// For how long the node wants a shard group to stay after its retention, in ns.
+    pub grace_ns: u64,
 }
 
 /// Confirms that a jump of the clocks was correct. The node reads the members' clocks again, and

@@ -6,8 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Request;
-use crate::{frame::Message, id::MetaIndex};
+use crate::id::MetaIndex;
 
 /// Asks for a node's [`Vitals`]. Op `0x0005`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,17 +26,6 @@ pub struct Vitals {
     /// The longest time, in ms, that any read has been blocked while waiting for the disk or for a
     /// newer cluster map. Time spent computing, queueing or waiting for the client does not count.
     pub blocked_read_ms: u32,
-}
-
-/// A [`ReadVitals`] on a connection of protocol 1.10 or later. It has the same op and bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReadDiskVitals {}
-
-/// The answer to [`ReadDiskVitals`]: the [`Vitals`], and how quickly the node's disk reads.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskVitals {
-    /// The fields that earlier minor versions also have.
-    pub vitals: Vitals,
     /// How long the node's disk took for one small read request, in ms, if the node has measured
     /// that. A request that is still running counts with its duration so far.
     pub request_ms: Option<u32>,
@@ -45,21 +33,4 @@ pub struct DiskVitals {
     pub usual_request_ms: Option<u32>,
     /// Whether the node's requests keep taking much longer than those of the other members.
     pub has_slow_reads: bool,
-}
-
-impl ReadDiskVitals {
-    /// The first minor version of the protocol that has the appended fields.
-    pub const MINOR: u16 = 10;
-}
-
-impl Message for ReadDiskVitals {
-    const OP: u16 = ReadVitals::OP;
-}
-
-impl Message for DiskVitals {
-    const OP: u16 = Vitals::OP;
-}
-
-impl Request for ReadDiskVitals {
-    type Reply = DiskVitals;
 }

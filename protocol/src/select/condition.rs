@@ -62,8 +62,7 @@ pub enum Condition {
         /// Whether the string must not match.
         negated: bool,
     },
-    /// The series belongs to one of these measurements. Only nodes of
-    /// [`Self::MEASUREMENT_SETS_MINOR`] or later can decode it.
+    /// The series belongs to one of these measurements.
     #[doc(hidden)]
     MeasurementIn(Vec<Bytes>),
 }
@@ -146,10 +145,6 @@ impl std::ops::Not for Condition {
 }
 
 impl Condition {
-    /// The first minor version of the protocol that has [`Self::MeasurementIn`].
-    #[doc(hidden)]
-    pub const MEASUREMENT_SETS_MINOR: u16 = 10;
-
     /// The tag has this value. The empty value selects the series without the tag.
     pub fn tag(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         Self::TagIn { key: copy(key), values: vec![copy(value)] }

@@ -13,7 +13,6 @@ use super::{
     Content, Matcher, Output, Packer, Selection, SelectionError, Selector, SeriesAnswer,
     collect::{CollectorStop, SeriesCollector},
     digest::digest,
-    pack::PACKS_MINOR,
 };
 use crate::{
     aggregate::Partial,
@@ -35,8 +34,6 @@ pub struct Evaluator {
     compiled: Arc<CompiledSelection>,
     pub(super) seed: Option<u64>,
     pub(super) most_bytes: usize,
-    /// Whether the reader understands packs of many series.
-    may_pack: bool,
 }
 
 #[derive(Debug)]
@@ -88,7 +85,7 @@ impl Evaluator {
             read,
             tests,
         });
-        Ok(Self { compiled, seed: None, most_bytes: ANSWER_BYTES, may_pack: false })
+        Ok(Self { compiled, seed: None, most_bytes: ANSWER_BYTES })
     }
 
     /// Makes answers carry a digest with this seed, or none.
@@ -105,18 +102,11 @@ impl Evaluator {
         self
     }
 
-    /// Allows the forms of entries that a reader with this minor version of the protocol knows.
-    #[must_use]
-    pub const fn for_reader(mut self, minor: u16) -> Self {
-        self.may_pack = minor >= PACKS_MINOR;
-        self
-    }
-
-    /// A packer for the answers, if they are rows without versions and the reader knows packs.
+    /// A packer for the answers, if they are rows without versions.
     #[must_use]
     pub fn packer(&self, page_bytes: usize) -> Option<Packer> {
         let has_rows = matches!(self.selection().output, Output::Rows { .. } | Output::Picked(_));
-        (self.may_pack && has_rows).then(|| Packer::new(page_bytes.min(self.most_bytes)))
+        has_rows.then(|| Packer::new(page_bytes.min(self.most_bytes)))
     }
 
     /// The selection.

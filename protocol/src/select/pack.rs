@@ -28,9 +28,6 @@ use crate::{
     schema::FieldType,
 };
 
-/// The minor version of the protocol from which a reader understands packs.
-pub(super) const PACKS_MINOR: u16 = 10;
-
 /// The bytes that each series of a pack counts towards the size of a page, besides its encoding. A
 /// reader needs memory for each series, so a page must not have more of them than without packs.
 pub(super) const PACKED_SERIES_BYTES: usize = 32;

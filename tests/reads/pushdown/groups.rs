@@ -20,7 +20,7 @@ use quorate_influxql::{
     Bound, Context, Engine, Error, Limits, parse_commands,
     source::{Items, Source},
 };
-use quorate_protocol::{hello::OLDEST_MINOR, id::NodeId, map::Wish};
+use quorate_protocol::{id::NodeId, map::Wish};
 use quorate_tests::harness::{
     cluster::Cluster,
     dice::Dice,
@@ -103,10 +103,6 @@ impl Source for Asked {
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
         self.client.list(query, listed)
-    }
-
-    fn reads_measurement_sets(&self) -> bool {
-        self.client.reads_measurement_sets()
     }
 
     fn listing_after(&self, name: Bytes) -> Option<Arc<dyn Source>> {
@@ -282,32 +278,6 @@ fn states_give_the_answers_of_rows_while_replicas_differ() {
             }
         });
     }
-}
-
-#[test]
-fn older_nodes_send_rows_instead_of_states() {
-    simulated(async {
-        let mut cluster = Cluster::simulated(1, 6_331).await;
-        cluster.stop(NodeId(1)).await;
-        cluster.set_minor(NodeId(1), OLDEST_MINOR);
-        cluster.restart(NodeId(1)).await;
-        let client = cluster.client().await;
-        create_database(&client, "metrics", 1).await;
-
-        // The points lie in so many shards that the first pages are gathered.
-        let second = |index: i64| EPOCH / 1_000_000_000 - index * 40_000;
-        let line = |index| format!("cpu,host=h{} n={}i {}\n", index % 3, index % 7, second(index));
-        let policy = client.map().databases[0].policies[0].name.clone();
-        put(&client, &policy, &(0..90).map(line).collect::<String>()).await.unwrap();
-
-        for times in [String::new(), format!("WHERE time > {}s", second(9))] {
-            let text = format!("SELECT stddev(n), integral(n) FROM cpu {times} GROUP BY host");
-            let lines = Asked::new(&client, None).lines(&text, Limits::default()).await.unwrap();
-            let sent = check(&client, AMPLE, &[(text, lines)]).await;
-            assert!(sent.tables == 0 && sent.series > 0, "{sent:?}");
-        }
-        cluster.finish().await;
-    });
 }
 
 /// A point of one of 40 hosts in four racks, in one of the 60 minutes after [`EPOCH`].

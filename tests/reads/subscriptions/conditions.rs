@@ -47,45 +47,31 @@ async fn assert_has(listener: &Listener, client: &Client, customers: &[u64]) {
     });
 }
 
-/// Writes batches with all, some and none of the wanted series to one node of this version. Returns
-/// the bytes that the node has sent to the subscribers.
-async fn bytes_sent_by(minor: u16, seed: u64) -> u64 {
-    let gauges = Gauges::install();
-    let mut cluster = Cluster::simulated(1, seed).await;
-    cluster.stop(NodeId(1)).await;
-    cluster.set_minor(NodeId(1), minor);
-    cluster.restart(NodeId(1)).await;
-    let (client, reader) = clients(&mut cluster).await;
-    create_database(&client, "db", 1).await;
-
-    let by_value = listener(&reader, Condition::tag("customer", "c 7")).await;
-    let pattern = Condition::tag_matches("customer", "^c 1[0-2]$");
-    let by_pattern = listener(&reader, pattern.and(!Condition::tag("customer", "c 11"))).await;
-    for (second, customers) in (0..).zip([0..500, 7..8, 20..30, 5..12]) {
-        let points = readings(customers, second);
-        write(&client, "db", &points, &WriteOptions::default(), &Ledger::new()).await.unwrap();
-    }
-
-    assert_has(&by_value, &client, &[7]).await;
-    assert_has(&by_pattern, &client, &[10, 12]).await;
-    by_value.look(|heard| assert_eq!(heard.batches.len(), 3));
-    cluster.finish().await;
-    gauges.count(SENT_BYTES)
-}
-
 #[test]
 fn a_node_sends_only_the_series_that_meet_the_condition() {
     simulated(async {
-        let bytes = bytes_sent_by(FollowMatching::MINOR, 831).await;
-        assert!((1..10_000).contains(&bytes), "{bytes}");
-    });
-}
+        let gauges = Gauges::install();
+        let mut cluster = Cluster::simulated(1, 831).await;
+        let (client, reader) = clients(&mut cluster).await;
+        create_database(&client, "db", 1).await;
 
-#[test]
-fn the_client_leaves_out_the_other_series_that_an_earlier_node_sends() {
-    simulated(async {
-        let bytes = bytes_sent_by(FollowMatching::MINOR - 1, 832).await;
-        assert!(bytes > 100_000, "{bytes}");
+        let by_value = listener(&reader, Condition::tag("customer", "c 7")).await;
+        let pattern = Condition::tag_matches("customer", "^c 1[0-2]$");
+        let by_pattern = listener(&reader, pattern.and(!Condition::tag("customer", "c 11"))).await;
+
+        // The batches have all, some and none of the wanted series.
+        for (second, customers) in (0..).zip([0..500, 7..8, 20..30, 5..12]) {
+            let points = readings(customers, second);
+            write(&client, "db", &points, &WriteOptions::default(), &Ledger::new()).await.unwrap();
+        }
+
+        assert_has(&by_value, &client, &[7]).await;
+        assert_has(&by_pattern, &client, &[10, 12]).await;
+        by_value.look(|heard| assert_eq!(heard.batches.len(), 3));
+        cluster.finish().await;
+
+        let bytes = gauges.count(SENT_BYTES);
+        assert!((1..10_000).contains(&bytes), "{bytes}");
     });
 }
 

@@ -64,8 +64,8 @@ impl<'a> ShardReplicas<'a> {
         Level::Quorum.required(self.shard.owners.len())
     }
 
-    /// Whether the only owner has lost values. It may answer at quorum all the same: if it runs
-    /// 0.1.11 or earlier, or if the read has not needed its damaged blocks.
+    /// Whether the only owner has lost values. It may answer at quorum all the same, if the read
+    /// has not needed its damaged blocks.
     pub(super) async fn answers_despite_loss(&self) -> Result<bool, Error> {
         match self.shard.owners[..] {
             [only] => Ok(self.own_marks(only).await?.contains(&DAMAGED_REPAIR_REASON)),

@@ -243,7 +243,7 @@ impl ReadAheadSource {
     /// the buffered answers. The names must ascend.
     pub(super) async fn begin(&self, names: impl ExactSizeIterator<Item = &Bytes>) {
         self.0.stop_sharing().await;
-        if names.len() < MIN_MEASUREMENTS || !self.0.source.reads_measurement_sets() {
+        if names.len() < MIN_MEASUREMENTS {
             return;
         }
 

@@ -98,7 +98,7 @@ impl BudgetedSource {
 }
 
 impl Source for BudgetedSource {
-    forward!(|wrapper| &*wrapper.source => map, reads_measurement_sets, confirm, look_back_floor, copies, skip_failed);
+    forward!(|wrapper| &*wrapper.source => map, confirm, look_back_floor, copies, skip_failed);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         self.read(query, Budget::row_bytes, |source, query| source.rows(query))

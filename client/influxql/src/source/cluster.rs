@@ -40,7 +40,7 @@ impl ClusterSource {
 }
 
 impl Source for ClusterSource {
-    forward!(|cluster| &cluster.client => map, reads_measurement_sets, write);
+    forward!(|cluster| &cluster.client => map, write);
 
     fn confirm(&self, level: Level) -> CompletionFuture<'_> {
         Box::pin(async move {
@@ -119,10 +119,6 @@ impl Source for Client {
 
     fn listing_after(&self, name: Bytes) -> Option<Arc<dyn Source>> {
         ClusterSource::of(self).listing_after(name)
-    }
-
-    fn reads_measurement_sets(&self) -> bool {
-        Self::reads_measurement_sets(self)
     }
 
     fn write<'a>(

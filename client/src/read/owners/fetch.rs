@@ -130,8 +130,7 @@ async fn open<R: PagedRequest>(
     page: &PageParameters,
 ) -> Result<ReplyStream<R>, RequestError> {
     metrics::counter!("quorate_client_query_pages_total").increment(1);
-    let mut request = request.for_page(page);
-    request.restrict_to(connection.welcome().minor);
+    let request = request.for_page(page);
     let deadline = Instant::now() + STREAM_TIMEOUT;
     let cut = page.cut.filter(|_| R::IS_CUT);
     match (page.epoch, cut) {

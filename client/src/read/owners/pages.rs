@@ -50,9 +50,6 @@ pub(in crate::read) trait PagedRequest:
     /// The request for one page of one shard.
     fn for_page(&self, page: &PageParameters) -> Self;
 
-    /// Leaves out what a node with this minor version of the protocol does not know.
-    fn restrict_to(&mut self, _minor: u16) {}
-
     /// Whether this is the last page.
     fn is_complete(reply: &Self::Reply) -> bool;
 

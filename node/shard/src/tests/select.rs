@@ -8,7 +8,6 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use proptest::prelude::*;
 use quorate_protocol::{
     batch::EncodedBatch,
-    hello::MINOR,
     point::Value,
     rows::Rows,
     select::EncodedAnswer,
@@ -47,6 +46,13 @@ pub(super) fn expected(model: &Model, evaluator: &Evaluator) -> Vec<SeriesAnswer
     model.iter().filter_map(answer).collect()
 }
 
+/// The answers in an entry, which may be a pack.
+pub(super) fn unpack(entry: &Bytes) -> Vec<SeriesAnswer> {
+    let mut answers = Vec::new();
+    EncodedAnswer::parse_each(entry, |answer| answers.push(answer.decode().unwrap())).unwrap();
+    answers
+}
+
 /// The pages of a selection.
 fn pages(
     store: &ShardStore,
@@ -57,9 +63,14 @@ fn pages(
         Selecting::begin(store.access(SHARD).unwrap(), (evaluator.clone(), None), after, 4096);
     let mut pages = Vec::new();
     while !selecting.is_over() {
-        let page = selecting.page(TimeSlice::default());
-        let decoded = |answer: Bytes| SeriesAnswer::decode(&answer).unwrap();
-        pages.push(page.into_iter().map(|answer| answer.map(decoded)).collect());
+        let mut page = Vec::new();
+        for entry in selecting.page(TimeSlice::default()) {
+            match entry {
+                Ok(entry) => page.extend(unpack(&entry).into_iter().map(Ok)),
+                Err(error) => page.push(Err(error)),
+            }
+        }
+        pages.push(page);
     }
     pages
 }
@@ -90,7 +101,7 @@ fn in_spent_time_slices(store: &ShardStore, evaluator: &Evaluator) -> (Vec<Serie
     let mut time_slices = 0;
     while !selecting.is_over() {
         let page = selecting.page(TimeSlice::spent()).into_iter();
-        answers.extend(page.map(|answer| SeriesAnswer::decode(&answer.unwrap()).unwrap()));
+        answers.extend(page.flat_map(|entry| unpack(&entry.unwrap())));
         time_slices += 1;
     }
     (answers, time_slices)
@@ -258,11 +269,6 @@ proptest! {
             let mut expected = expected(&model, &evaluator);
             prop_assert_eq!(&answers(&store, &evaluator, None), &expected, "{:?}", evaluator);
             prop_assert_eq!(&in_spent_time_slices(&store, &evaluator).0, &expected, "{:?}", evaluator);
-            let mut unpacked = Vec::new();
-            for entry in tables(&store, &evaluator.clone().for_reader(MINOR), TimeSlice::default) {
-                EncodedAnswer::parse_each(&entry, |answer| unpacked.push(answer.decode().unwrap())).unwrap();
-            }
-            prop_assert_eq!(&unpacked, &expected, "{:?}", evaluator);
             if !expected.is_empty() {
                 let after = expected.drain(..=cut % expected.len()).next_back().map(|answer| answer.key);
                 prop_assert_eq!(answers(&store, &evaluator, after), expected);
@@ -424,9 +430,7 @@ fn the_pages_of_a_read_select_from_the_index_once_until_a_fold_adds_series() {
                 Selecting::begin(access, (evaluator.clone(), Some("c".into())), after, 1000);
             let page =
                 metrics::with_local_recorder(&recorder, || selecting.page(TimeSlice::default()));
-            found.extend(
-                page.into_iter().map(|encoded| SeriesAnswer::decode(&encoded.unwrap()).unwrap()),
-            );
+            found.extend(page.into_iter().flat_map(|entry| unpack(&entry.unwrap())));
             pages += 1;
             if selecting.is_over() {
                 break;

@@ -9,7 +9,7 @@ use quorate_protocol::select::{
 
 use super::{
     integrity::{entries, open_copy, replace, without_checksum},
-    select::{answers, end, expected, model_of, of_cpu},
+    select::{answers, end, expected, model_of, of_cpu, unpack},
     support::{Journal, SHARD, batch, cell, fold, open, runs, scan_with, scratch, settle},
 };
 use crate::{Config, ScanError, ScanFilter, Selecting, ShardStore, TimeSlice};
@@ -53,7 +53,7 @@ fn stepwise(
     let mut steps = 0;
     while !read.is_over() {
         let page = read.page(TimeSlice::spent()).into_iter();
-        found.extend(page.map(|answer| SeriesAnswer::decode(&answer.unwrap()).unwrap()));
+        found.extend(page.flat_map(|entry| unpack(&entry.unwrap())));
         steps += 1;
         pause(steps);
     }

@@ -56,7 +56,6 @@ impl CheckedRequest {
         encoded: EncodedCondition,
         lease: Lease,
         cut: usize,
-        minor: u16,
     ) -> Result<Self, SelectionError> {
         let page_bytes = read_chunk_bytes(request.limit, 0).min(Gather::MAX_LIMIT as usize);
         let pages = |wanted, answer_bytes| {
@@ -77,7 +76,7 @@ impl CheckedRequest {
                 let times = selection.from..selection.to;
                 let answer_bytes = Selecting::answer_bytes(&selection, cut);
                 let evaluator = Evaluator::new(selection)?.with_digest(digest).cut_after(cut);
-                (name, times, pages(Wanted::Answers(evaluator.for_reader(minor)), answer_bytes))
+                (name, times, pages(Wanted::Answers(evaluator), answer_bytes))
             }
             Question::List { measurement, condition, listed } => {
                 let name = measurement.clone();
@@ -97,17 +96,10 @@ impl CheckedRequest {
 }
 
 impl NodeServices {
-    /// Streams a section for each shard of the request. `minor` is the reader's version of the
-    /// protocol.
-    pub(crate) async fn gather(
-        &self,
-        mut request: Gather,
-        cut: Option<u32>,
-        minor: u16,
-        mut reply: ReplySink,
-    ) {
+    /// Streams a section for each shard of the request.
+    pub(crate) async fn gather(&self, mut request: Gather, cut: Option<u32>, mut reply: ReplySink) {
         let shards = std::mem::take(&mut request.shards);
-        let checked = match self.begin_gather(request, cut, minor, shards.len()).await {
+        let checked = match self.begin_gather(request, cut, shards.len()).await {
             Ok(Some(checked)) => checked,
             Ok(None) => {
                 let mut skipped = BytesMut::new();
@@ -147,7 +139,6 @@ impl NodeServices {
         &self,
         request: Gather,
         cut: Option<u32>,
-        minor: u16,
         shards: usize,
     ) -> Result<Option<CheckedRequest>, Failure> {
         if shards > Gather::MAX_SHARDS {
@@ -171,7 +162,7 @@ impl NodeServices {
             Question::Select { selection, .. } if !Selecting::heeds_cut(selection) => None,
             _ => cut,
         });
-        let compile = move || CheckedRequest::new(request, encoded, lease, cut, minor);
+        let compile = move || CheckedRequest::new(request, encoded, lease, cut);
         let checked = if bytes == 0 {
             compile()
         } else {

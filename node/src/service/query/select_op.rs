@@ -78,13 +78,12 @@ impl PageSource for Selecting {
 
 impl NodeServices {
     /// Streams the answer to a selection. If the reader names an epoch, the shard must be in that
-    /// epoch. `minor` is the reader's version of the protocol.
+    /// epoch.
     pub(crate) async fn select(
         &self,
         request: Select,
         epoch: Option<Epoch>,
         cut: Option<u32>,
-        minor: u16,
         reply: ReplySink,
     ) {
         let Select { shard, meta_index, mut selection, digest, after, limit } = request;
@@ -106,7 +105,7 @@ impl NodeServices {
         let begin = move |after| {
             let selection = Selection { condition: encoded.decode()?, ..selection.clone() };
             let evaluator = Evaluator::new(selection).map_err(|why| why.to_string())?;
-            let evaluator = evaluator.with_digest(digest).cut_after(cut).for_reader(minor);
+            let evaluator = evaluator.with_digest(digest).cut_after(cut);
             let evaluator = (evaluator, Some(encoded.bytes.clone()));
             Ok(Selecting::begin(access.clone(), evaluator, after, bytes))
         };

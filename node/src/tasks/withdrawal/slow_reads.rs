@@ -18,10 +18,9 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_memory::MutexExt;
-use quorate_protocol::message::{DiskVitals, Notice, ReadDiskVitals, Vitals};
+use quorate_protocol::message::{Notice, Vitals};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
@@ -108,14 +107,14 @@ impl ReadLatency {
     }
 
     /// Adds the findings about reads to the node's other vitals.
-    pub(super) fn append_to(&self, vitals: Vitals) -> DiskVitals {
+    pub(super) fn add_to(&self, vitals: Vitals) -> Vitals {
         let state = self.state.locked();
         let is_recent = state.compared_at.is_some_and(|at| at.elapsed() < USUAL_LIFETIME);
-        DiskVitals {
-            vitals,
+        Vitals {
             request_ms: state.latency().map(millis),
             usual_request_ms: state.usual.filter(|_| is_recent).map(millis),
             has_slow_reads: state.is_slow,
+            ..vitals
         }
     }
 }
@@ -183,8 +182,7 @@ pub(crate) async fn compare(disk_health: Arc<DiskHealthMonitor>) {
     }
 }
 
-/// The lower median of the other members' latencies. It leaves out members that report none, such
-/// as those of earlier versions.
+/// The lower median of the other members' latencies. It leaves out members that report none.
 async fn usual_latency(cx: &NodeContext) -> Option<Duration> {
     // The first request makes each member measure, and the second fetches the result.
     let fetch = async {
@@ -203,14 +201,7 @@ async fn usual_latency(cx: &NodeContext) -> Option<Duration> {
 async fn latencies_of_others(cx: &NodeContext) -> Vec<u32> {
     let map = cx.meta.map();
     let deadline = Instant::now() + ANSWER_TIMEOUT;
-    let ask = |node| async move {
-        let connection = cx.connection(node)?;
-        if connection.welcome().minor < ReadDiskVitals::MINOR {
-            return None;
-        }
-        let answer = connection.request(&ReadDiskVitals {}, Bytes::new(), deadline).await;
-        answer.ok()?.0.request_ms
-    };
+    let ask = |node| async move { cx.read_vitals(node, deadline).await?.request_ms };
 
     let others: Vec<_> =
         map.active_nodes().map(|node| node.id).filter(|id| *id != cx.node).collect();

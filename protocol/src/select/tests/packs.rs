@@ -4,10 +4,7 @@ use bytes::Bytes;
 use proptest::{collection::vec, prelude::*};
 
 use super::{Table, rows, selection, table};
-use crate::{
-    hello::{MINOR, OLDEST_MINOR},
-    select::{EncodedAnswer, Evaluator, Output, Packer, Selection, SeriesAnswer},
-};
+use crate::select::{EncodedAnswer, Evaluator, Output, Packer, Selection, SeriesAnswer};
 
 fn answers(evaluator: &Evaluator, all: &[Table]) -> Vec<SeriesAnswer> {
     let answer = |(number, table): (usize, &Table)| {
@@ -37,7 +34,7 @@ proptest! {
         cut in prop_oneof![Just(usize::MAX), 1_usize..1_000],
         most_bytes in 1_usize..20_000,
     ) {
-        let evaluator = Evaluator::new(selection).unwrap().with_digest(seed).for_reader(MINOR);
+        let evaluator = Evaluator::new(selection).unwrap().with_digest(seed);
         let Some(packer) = evaluator.packer(most_bytes) else { return Ok(()) };
         let expected = answers(&evaluator.cut_after(cut), &all);
 
@@ -72,12 +69,11 @@ proptest! {
 }
 
 #[test]
-fn an_older_reader_and_a_read_of_versions_get_no_packs() {
-    let packs = |output, minor| {
+fn a_read_of_versions_gets_no_packs() {
+    let packs = |output| {
         let evaluator = Evaluator::new(Selection { output, ..Selection::default() }).unwrap();
-        evaluator.for_reader(minor).packer(usize::MAX).is_some()
+        evaluator.packer(usize::MAX).is_some()
     };
-    assert!(packs(Output::Rows { newest_first: false, limit: 0 }, MINOR));
-    assert!(!packs(Output::Rows { newest_first: false, limit: 0 }, OLDEST_MINOR));
-    assert!(!packs(Output::Versions { newest_first: false, limit: 0 }, MINOR));
+    assert!(packs(Output::Rows { newest_first: false, limit: 0 }));
+    assert!(!packs(Output::Versions { newest_first: false, limit: 0 }));
 }

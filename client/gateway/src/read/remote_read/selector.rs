@@ -149,8 +149,7 @@ impl SeriesSelector {
         // A selector such as `{job="a"}` reads the database once, instead of each of its thousands
         // of measurements.
         let has_all = candidates.len() == schema.measurements.len();
-        let set =
-            measurement_set(&candidates).filter(|_| !has_all && source.reads_measurement_sets());
+        let set = measurement_set(&candidates).filter(|_| !has_all);
         let is_broad = set.is_some() || candidates.len() > 1.max(schema.measurements.len() / 2);
         let scopes: Vec<Option<Bytes>> =
             if is_broad { vec![None] } else { candidates.keys().cloned().map(Some).collect() };

@@ -164,7 +164,7 @@ impl ReadThroughCache {
 }
 
 impl Source for ReadThroughCache {
-    forward!(|cache| &*cache.source => map, reads_measurement_sets, write);
+    forward!(|cache| &*cache.source => map, write);
 
     fn confirm(&self, _: Level) -> source::CompletionFuture<'_> {
         Box::pin(std::future::ready(Ok(())))

@@ -152,7 +152,7 @@ impl BufferingRunSource {
 }
 
 impl Source for BufferingRunSource {
-    forward!(|wrapper| &wrapper.cache => map, confirm, rows, windows, list, within, listing_after, reads_measurement_sets);
+    forward!(|wrapper| &wrapper.cache => map, confirm, rows, windows, list, within, listing_after);
     forward!(|wrapper| &wrapper.run_source => look_back_floor, copies, skip_failed);
 
     fn write<'a>(

@@ -107,7 +107,7 @@ fn on_tags(condition: Condition) -> Option<Condition> {
 }
 
 impl Source for TimestampProbe {
-    forward!(|probe| &*probe.source => map, reads_measurement_sets, confirm, list);
+    forward!(|probe| &*probe.source => map, confirm, list);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         self.record_points(query)

@@ -335,7 +335,7 @@ impl ContinuousRunSource {
 }
 
 impl Source for ContinuousRunSource {
-    forward!(|running| running.client() => map, confirm, rows, windows, groups, list, within, listing_after, reads_measurement_sets);
+    forward!(|running| running.client() => map, confirm, rows, windows, groups, list, within, listing_after);
 
     fn write<'a>(
         &'a self,

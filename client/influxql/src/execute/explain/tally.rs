@@ -70,7 +70,7 @@ impl TallyingSource {
 }
 
 impl Source for TallyingSource {
-    forward!(|wrapper| &*wrapper.source => map, reads_measurement_sets, confirm, write);
+    forward!(|wrapper| &*wrapper.source => map, confirm, write);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
         self.count(self.source.rows(query), |(_, rows)| (rows.len(), rows.approximate_bytes()))
