@@ -40,7 +40,7 @@ fn the_oversized_blocks_of_5bd61798_are_read_again_and_their_marks_end() {
                 .await
                 .map_err(|error| error.to_string())?;
             let said = report.members.into_iter().find_map(|(_, said)| said.ok());
-            let notices = said.ok_or("it does not answer")?.notices.unwrap_or_default();
+            let notices = said.ok_or("it does not answer")?.notices;
             let is_shown = notices.iter().any(|notice| notice.kind == kind);
             if is_shown == is_expected { Ok(()) } else { Err(format!("{notices:?}")) }
         };

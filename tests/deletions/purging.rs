@@ -176,7 +176,7 @@ fn a_purge_that_fails_has_a_notice_until_it_succeeds() {
         delete(&client, "accident").await;
         let notice = async || {
             let report = client.admin().cluster_status(TIME_LIMIT).await.unwrap();
-            let mut notices = report.members[0].1.clone().unwrap().notices.unwrap().into_iter();
+            let mut notices = report.members[0].1.clone().unwrap().notices.into_iter();
             notices.find(|notice| notice.kind == "purges_failing").ok_or("there is none".to_owned())
         };
         let detail = wait_for("the notice", TIME_LIMIT, notice).await.detail;

@@ -45,7 +45,7 @@ fn uploads(receipt: &Receipt) -> usize {
 /// The texts of the notices about full queues on these nodes.
 async fn notices(client: &Client) -> Vec<String> {
     let members = client.admin().cluster_status(TIME_LIMIT).await.unwrap().members;
-    let reports = members.into_iter().filter_map(|(_, report)| report.ok()?.notices);
+    let reports = members.into_iter().filter_map(|(_, report)| Some(report.ok()?.notices));
     let full = reports.flatten().filter(|notice| notice.kind == "hints_full");
     full.map(|notice| notice.detail).collect()
 }

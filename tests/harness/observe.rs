@@ -128,7 +128,7 @@ pub async fn compared(client: &Client) -> Result<(), String> {
         .map_err(|error| error.to_string())?;
     for (node, said) in report.members {
         let said = said.map_err(|why| format!("node {node}: {why}"))?;
-        let mut notices = said.notices.iter().flatten();
+        let mut notices = said.notices.iter();
         if let Some(notice) =
             notices.find(|notice| notice.stops || NOT_WHOLE.contains(&&notice.kind[..]))
         {

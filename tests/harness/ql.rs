@@ -76,6 +76,6 @@ pub async fn put(client: &Client, policy: &str, lines: &str) -> Result<(), Strin
 /// The texts of all members' notices of one kind.
 pub async fn notices(client: &Client, kind: &str) -> String {
     let report = client.admin().cluster_status(std::time::Duration::from_secs(2)).await.unwrap();
-    let all = report.members.into_iter().filter_map(|(_, said)| said.ok()?.notices).flatten();
+    let all = report.members.into_iter().filter_map(|(_, said)| Some(said.ok()?.notices)).flatten();
     all.filter(|notice| notice.kind == kind).map(|notice| notice.detail).collect()
 }

@@ -208,7 +208,7 @@ fn a_mistyped_address_is_named_and_costs_nothing_and_its_correction_counts() {
                 .await
                 .map_err(|e| e.to_string())?;
             let notices = report.members.iter().filter_map(|(_, said)| said.as_ref().ok());
-            let notices: Vec<_> = notices.flat_map(|said| said.notices.clone().unwrap()).collect();
+            let notices: Vec<_> = notices.flat_map(|said| said.notices.clone()).collect();
             let named = |detail: &str| detail.contains("n3") && detail.contains("--advertise");
             let found =
                 notices.iter().any(|notice| notice.kind == "address" && named(&notice.detail));

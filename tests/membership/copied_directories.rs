@@ -40,7 +40,7 @@ async fn notices(client: &Client) -> Vec<(NodeId, Notice)> {
     let report = client.admin().cluster_status(Duration::from_secs(2)).await.unwrap();
     let said = report.members.into_iter().filter_map(|(node, said)| Some((node, said.ok()?)));
     let of = |(node, said): (NodeId, quorate_protocol::message::MemberReport)| {
-        said.notices.unwrap_or_default().into_iter().map(move |notice| (node, notice))
+        said.notices.into_iter().map(move |notice| (node, notice))
     };
     said.flat_map(of).collect()
 }

@@ -492,7 +492,7 @@ fn a_second_cluster_takes_no_writes_once_it_has_met_the_first() {
         assert_eq!(error.code(), Code::Unavailable);
         assert!(format!("{error:#}").contains("help: write to the original one"), "{error:#}");
         let report = other.admin().cluster_status(Duration::from_secs(2)).await.unwrap();
-        let notices = report.members[0].1.as_ref().unwrap().notices.clone().unwrap();
+        let notices = report.members[0].1.as_ref().unwrap().notices.clone();
         let notice = notices.iter().find(|notice| notice.kind == "older_cluster").unwrap();
         assert!(
             notice.stops

@@ -136,7 +136,7 @@ impl World {
             let report = client.admin().cluster_status(Duration::from_secs(2)).await;
             for (node, said) in report.map_err(|error| error.to_string())?.members {
                 let said = said.map_err(|why| format!("node {node}: {why}"))?;
-                if !said.lacking.is_empty() || said.notices.iter().any(|all| !all.is_empty()) {
+                if !said.lacking.is_empty() || !said.notices.is_empty() {
                     return Err(format!("node {node}: {:?} {:?}", said.lacking, said.notices));
                 }
             }

@@ -43,7 +43,7 @@ async fn two_processes(client: &Client) -> String {
         let report =
             client.admin().cluster_status(TIME_LIMIT).await.map_err(|error| error.to_string())?;
         let reports = report.members.into_iter().filter_map(|(_, report)| report.ok());
-        let mut notices = reports.flat_map(|report| report.notices.unwrap_or_default());
+        let mut notices = reports.flat_map(|report| report.notices);
         let found = notices.find(|notice| notice.kind == "two_processes");
         found.map(|notice| notice.detail).ok_or_else(|| "there is none".to_owned())
     })

@@ -232,7 +232,7 @@ fn a_node_may_be_stopped_as_soon_as_its_leave_demotion_or_drain_has_succeeded() 
 async fn few_voters_notices(client: &Client) -> Vec<String> {
     let report = client.admin().cluster_status(TIME_LIMIT).await.unwrap();
     let answers = report.members.into_iter().map(|(_, answer)| answer.unwrap());
-    let notices = answers.flat_map(|answer| answer.notices.unwrap_or_default());
+    let notices = answers.flat_map(|answer| answer.notices);
     notices.filter(|notice| notice.kind == "few_voters").map(|notice| notice.detail).collect()
 }
 

@@ -106,7 +106,7 @@ fn a_shorter_retention_or_a_chosen_duration_ends_the_grown_group() {
 /// The texts of all notices about groups that cannot end.
 async fn held(client: &Client) -> String {
     let members = client.admin().cluster_status(TIME_LIMIT).await.unwrap().members.into_iter();
-    let notices = members.filter_map(|(_, said)| said.ok()?.notices).flatten();
+    let notices = members.filter_map(|(_, said)| Some(said.ok()?.notices)).flatten();
     notices.filter(|notice| notice.kind == "group_held").map(|notice| notice.detail).collect()
 }
 

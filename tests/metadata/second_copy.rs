@@ -21,7 +21,7 @@ const ONE: NodeId = NodeId(1);
 async fn reports_damage(client: &Client) -> Option<bool> {
     let report = client.admin().cluster_status(TIME_LIMIT).await.ok()?;
     let (_, said) = report.members.into_iter().find(|(node, _)| *node == ONE)?;
-    Some(said.ok()?.notices?.iter().any(|notice| notice.kind == "damaged_aside"))
+    Some(said.ok()?.notices.iter().any(|notice| notice.kind == "damaged_aside"))
 }
 
 /// Stops the node, deletes its metadata, and checks that the next start has the same map.

@@ -103,7 +103,7 @@ impl Scene {
 
     async fn notices(&self) -> String {
         let report = self.client.admin().cluster_status(TIME_LIMIT).await.unwrap();
-        let notices = report.members.into_iter().flat_map(|(_, said)| said.ok()?.notices);
+        let notices = report.members.into_iter().filter_map(|(_, said)| Some(said.ok()?.notices));
         format!("{:?}", notices.flatten().collect::<Vec<_>>())
     }
 

@@ -319,7 +319,7 @@ impl World {
             return false;
         };
         let is_told = |said: &MemberReport| {
-            let mut notices = said.notices.iter().flatten();
+            let mut notices = said.notices.iter();
             notices.any(|notice| notice.detail.contains("with an empty --data directory"))
         };
         let mut members = report.members.into_iter();
@@ -357,7 +357,7 @@ async fn look(client: &Client, nodes: &[NodeId]) -> Result<(), String> {
         }
         // Other notices are only warnings, for example about shards with fewer copies after a
         // leave.
-        if let Some(notice) = member.notices.iter().flatten().find(|notice| notice.stops) {
+        if let Some(notice) = member.notices.iter().find(|notice| notice.stops) {
             return Err(format!("node {node}: {}", notice.detail));
         }
     }

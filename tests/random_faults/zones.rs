@@ -180,7 +180,7 @@ impl ZonedCluster {
     async fn zone_notices(&self) -> Vec<String> {
         let report = self.client.admin().cluster_status(ANSWER_TIMEOUT).await.unwrap();
         let answers = report.members.into_iter().map(|(_, answer)| answer.unwrap());
-        let notices = answers.flat_map(|answer| answer.notices.unwrap_or_default());
+        let notices = answers.flat_map(|answer| answer.notices);
         notices.filter(|notice| notice.kind == "zone_risk").map(|notice| notice.detail).collect()
     }
 

@@ -194,7 +194,8 @@ fn a_cluster_that_has_enough_nodes_is_not_told_to_add_some() {
                     .cluster_status(TIME_LIMIT)
                     .await
                     .map_err(|error| error.to_string())?;
-                let all = report.members.into_iter().filter_map(|(_, said)| said.ok()?.notices);
+                let all =
+                    report.members.into_iter().filter_map(|(_, said)| Some(said.ok()?.notices));
                 match all.flatten().find(|notice| notice.kind == "copies") {
                     Some(told) if is_too_small && told.detail.contains("there are 3 nodes") => {
                         Ok(())

@@ -29,7 +29,7 @@ async fn write_all(client: &Client, n: u64, ledger: &Ledger) {
 async fn notice(client: &Client, node: NodeId, kind: &str) -> Option<Notice> {
     let report = client.admin().cluster_status(TIME_LIMIT).await.ok()?;
     let (_, said) = report.members.into_iter().find(|(id, _)| *id == node)?;
-    said.ok()?.notices?.into_iter().find(|notice| notice.kind == kind)
+    said.ok()?.notices.into_iter().find(|notice| notice.kind == kind)
 }
 
 #[test]

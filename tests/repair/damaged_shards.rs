@@ -51,7 +51,7 @@ async fn told(client: &Client, node: NodeId, kind: &str, wanted: bool) -> Option
             client.admin().cluster_status(TIME_LIMIT).await.map_err(|error| error.to_string())?;
         let said = report.members.into_iter().find(|(id, _)| *id == node);
         let said = said.and_then(|(_, said)| said.ok()).ok_or("it does not answer")?;
-        let notices = said.notices.unwrap_or_default();
+        let notices = said.notices;
         let found = notices.iter().find(|notice| notice.kind == kind);
         let found = found.map(|notice| notice.detail.clone());
         if found.is_some() == wanted { Ok(found) } else { Err(format!("{notices:?}")) }

@@ -158,7 +158,8 @@ fn a_shard_that_lost_two_copies_at_once_needs_somebody_who_says_so() {
         let told = wait_for("what to do", TIME_LIMIT, async || {
             let report = world.client.admin().cluster_status(Duration::from_secs(2)).await;
             let members = report.map_err(|error| error.to_string())?.members;
-            let said = members.into_iter().filter_map(|(_, said)| said.ok()?.notices).flatten();
+            let said =
+                members.into_iter().filter_map(|(_, said)| Some(said.ok()?.notices)).flatten();
             said.map(|notice| notice.detail)
                 .find(|detail| detail.contains("--accept-loss"))
                 .ok_or_else(|| "nobody says anything".to_owned())

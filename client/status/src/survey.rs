@@ -135,9 +135,7 @@ impl Survey {
                         survey.in_quarantine.insert((node, target), hints);
                     }
                     survey.memory.extend(answer.memory.map(|memory| (node, memory)));
-                    if let Some(notices) = answer.notices {
-                        survey.notices.insert(node, notices);
-                    }
+                    survey.notices.insert(node, answer.notices);
                     survey.nodes.insert(node, Some(answer.status));
                 }
                 Err(why) => drop(survey.reasons.insert(node, why)),
@@ -200,8 +198,8 @@ impl Survey {
         self.answers().flat_map(|node| node.queues.iter().map(move |queue| (node.node, queue)))
     }
 
-    /// The size that tables show for a queue: its pending bytes, or the size of its files if its
-    /// holder does not report those.
+    /// The size that tables show for a queue: its pending bytes, or the size of its files if the
+    /// survey has only the status of its holder.
     #[doc(hidden)]
     pub fn queue_size(&self, holder: NodeId, queue: &QueueStatus) -> u64 {
         self.pending_bytes.get(&(holder, queue.target)).copied().unwrap_or(queue.bytes)

@@ -83,7 +83,7 @@ impl NodeServices {
             status: self.status_with_queues(&queues),
             shards: self.shard_states().await,
             lacking: self.lacking().await,
-            notices: Some(self.notices()),
+            notices: self.notices(),
             joining: self.membership.joining(),
             comparisons: self.anti_entropy.comparisons(),
             memory: memory_use(),
@@ -116,12 +116,10 @@ impl NodeServices {
 /// so no kind is exempt.
 fn without_texts(member: Member) -> Member {
     let answer = member.report().and_then(|mut report| {
-        if let Some(notices) = &mut report.notices {
-            for notice in notices.iter_mut() {
-                notice.detail = format!("{}: {WITHHELD_TEXT}", notice.kind);
-            }
-            notices.dedup();
+        for notice in &mut report.notices {
+            notice.detail = format!("{}: {WITHHELD_TEXT}", notice.kind);
         }
+        report.notices.dedup();
         Member::answered(&report).map_err(|error| error.to_string())
     });
     answer.unwrap_or_else(|why| Member::silent(member.node, why))

@@ -47,8 +47,7 @@ pub struct Notice {
 }
 
 impl Notice {
-    /// Whether the notice is only informational and needs no action from an operator. This is
-    /// derived from `kind`, so it also works for the notices of older nodes.
+    /// Whether the notice is only informational and needs no action from an operator.
     #[doc(hidden)]
     #[must_use]
     pub fn is_information(&self) -> bool {
@@ -102,8 +101,8 @@ pub struct Member {
     pub shards: Bytes,
     /// A postcard-encoded list of [`Lacking`], ascending by shard and owner. Two more lists may
     /// follow, with one entry for each node that the member keeps hints for. The first has the
-    /// bytes of pending hints, and the second the number of quarantined hints. Since protocol 1.10,
-    /// the reason why the member's gateway is open may follow them.
+    /// bytes of pending hints, and the second the number of quarantined hints. The reason why
+    /// the member's gateway is open may follow them.
     pub lacking: Bytes,
 }
 
@@ -130,8 +129,8 @@ pub struct MemberReport {
     pub shards: Vec<ShardState>,
     /// The hints and repair marks that the member holds for other owners.
     pub lacking: Vec<Lacking>,
-    /// The node's warnings for operators. It is `None` if the report has no such list.
-    pub notices: Option<Vec<Notice>>,
+    /// The node's warnings for operators.
+    pub notices: Vec<Notice>,
     /// The names of the nodes that, as far as the member knows, have begun to join the cluster and
     /// have not finished.
     pub joining: Vec<String>,
@@ -149,8 +148,7 @@ pub struct MemberReport {
     /// counted.
     #[doc(hidden)]
     pub in_quarantine: Vec<(NodeId, u64)>,
-    /// Why the member's gateway needs no login, if it has such a gateway. Nodes up to release
-    /// 0.1.11 report none.
+    /// Why the member's gateway needs no login, if it has such a gateway.
     #[doc(hidden)]
     pub open_gateway: Option<OpenGateway>,
 }
@@ -161,13 +159,11 @@ impl Member {
     /// # Errors
     /// If something cannot be encoded.
     pub fn answered(report: &MemberReport) -> Result<Self, EncodingError> {
-        let mut status = encoding::to_vec(&report.status)?;
-        if let Some(notices) = &report.notices {
-            status = encoding::to_extend(&(notices, &report.joining), status)?;
-            if let Some(memory) = &report.memory {
-                status = encoding::to_extend(memory, status)?;
-            }
+        let mut status = encoding::to_vec(&(&report.status, &report.notices, &report.joining))?;
+        if let Some(memory) = &report.memory {
+            status = encoding::to_extend(memory, status)?;
         }
+
         let mut shards = encoding::to_vec(&report.shards)?;
         if let Some(comparisons) = &report.comparisons {
             shards = encoding::to_extend(comparisons, shards)?;
@@ -209,22 +205,19 @@ impl Member {
         }
 
         let (status, more) = read("status", &self.status)?;
-        let (notices, more) = match more {
-            [] => (None, more),
-            more => read("notices", more).map(|(notices, more)| (Some(notices), more))?,
-        };
-        let (joining, more) =
-            if more.is_empty() { (Vec::new(), more) } else { read("joining nodes", more)? };
+        let (notices, more) = read("notices", more)?;
+        let (joining, more) = read("joining nodes", more)?;
         let memory = if more.is_empty() { None } else { Some(read("memory", more)?.0) };
 
         let (shards, more) = read("list of shards", &self.shards)?;
         let comparisons = if more.is_empty() { None } else { Some(read("comparisons", more)?.0) };
 
         let (lacking, more) = read("list of pending repairs", &self.lacking)?;
-        let (pending_bytes, more) =
-            if more.is_empty() { (Vec::new(), more) } else { read("pending bytes", more)? };
-        let (in_quarantine, more) =
-            if more.is_empty() { (Vec::new(), more) } else { read("hints in quarantine", more)? };
+        let ((pending_bytes, in_quarantine), more) = if more.is_empty() {
+            ((Vec::new(), Vec::new()), more)
+        } else {
+            read("hint queues", more)?
+        };
         let open_gateway = if more.is_empty() { None } else { Some(read("gateway", more)?.0) };
 
         Ok(MemberReport {
@@ -277,7 +270,7 @@ mod tests {
             status,
             shards: Vec::new(),
             lacking: vec![lacking],
-            notices: Some(vec![notice]),
+            notices: vec![notice],
             joining: vec!["n9".to_owned()],
             comparisons: Some(Comparisons { unheard: vec![NodeId(2)], shards: Vec::new() }),
             memory: Some(MemoryUse { limit: 256 << 20, used: 30 << 20 }),
@@ -298,27 +291,19 @@ mod tests {
     }
 
     #[test]
-    fn a_member_of_an_earlier_minor_tells_no_notices() {
-        let third = MemberReport {
+    fn a_report_needs_none_of_its_optional_parts() {
+        let bare = MemberReport {
+            comparisons: None,
             memory: None,
             pending_bytes: Vec::new(),
             in_quarantine: Vec::new(),
             open_gateway: None,
             ..report()
         };
-        let first =
-            MemberReport { notices: None, joining: Vec::new(), comparisons: None, ..third.clone() };
-        for earlier in [first, third] {
-            assert_eq!(Member::answered(&earlier).unwrap().report(), Ok(earlier));
+        let uncounted = MemberReport { in_quarantine: Vec::new(), open_gateway: None, ..report() };
+        for report in [bare, uncounted] {
+            assert_eq!(Member::answered(&report).unwrap().report(), Ok(report));
         }
-    }
-
-    #[test]
-    fn a_member_that_does_not_count_its_quarantines_is_understood() {
-        let earlier = MemberReport { in_quarantine: Vec::new(), open_gateway: None, ..report() };
-        let lacking = postcard::to_vec(&(&earlier.lacking, &earlier.pending_bytes)).unwrap();
-        let member = Member { lacking: lacking.into(), ..Member::answered(&earlier).unwrap() };
-        assert_eq!(member.report(), Ok(earlier));
     }
 
     /// A report from a later version has extra bytes, which must not corrupt the entries after it.

@@ -18,7 +18,7 @@ pub(crate) async fn warn(client: &Client) {
     let Ok(Ok(report)) = timeout(SURVEY_TIMEOUT, survey).await else { return };
     let mut full = Vec::new();
     for (node, member) in report.members {
-        let notices = member.ok().and_then(|member| member.notices).unwrap_or_default();
+        let notices = member.map(|member| member.notices).unwrap_or_default();
         if notices.iter().any(|notice| notice.kind == "disk_full") {
             full.push(client.map().name_of(node));
         }
