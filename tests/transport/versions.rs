@@ -7,7 +7,7 @@ use quinn::{ConnectionError, crypto::rustls::QuicServerConfig};
 use quorate_client::{
     config::TransportConfig,
     transport::{
-        connection::{ConnectError, Dialer, Local, alert, close_code},
+        connection::{ConnectError, Dialer, Local, alert},
         lane::framed::{FrameReader, FrameWriter},
     },
 };
@@ -132,28 +132,6 @@ fn a_minor_version_above_the_one_that_was_offered_is_refused_and_both_ends_say_w
     });
 }
 
-#[test]
-fn the_reason_of_a_release_that_ends_the_stream_before_it_refuses_arrives() {
-    simulate(50, async |net| {
-        let there = listener(&net, ALPN);
-        let refusing = tokio::spawn(async move {
-            let quic = there.accept().await.unwrap().await.unwrap();
-            drop(quic.accept_bi().await.unwrap());
-            sleep(Duration::from_millis(50)).await;
-
-            quic.close(close_code(Close::WrongCluster), b"the reason");
-            there.wait_idle().await;
-        });
-
-        let error = sim_dialer(&net).dial(&on(2).to_string(), NodeId(0)).await.unwrap_err();
-        assert!(
-            matches!(&error, ConnectError::WrongCluster { detail, .. } if detail == "the reason"),
-            "{error:?}"
-        );
-        refusing.await.unwrap();
-    });
-}
-
 /// A dialler with the certificate of a node.
 fn node_dialer(net: &SimNet) -> Arc<Dialer> {
     let env = net.env(host(198));
@@ -165,7 +143,7 @@ fn node_dialer(net: &SimNet) -> Arc<Dialer> {
 fn assert_names_the_upgrade(error: &ConnectError) {
     assert!(matches!(error, ConnectError::Version { .. }) && !error.retryable(), "{error:?}");
     let text = error.to_string();
-    assert!(text.contains("upgrade the older side") && text.contains("stop all"), "{text}");
+    assert!(text.ends_with("upgrade the older side"), "{text}");
 }
 
 #[test]

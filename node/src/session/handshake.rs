@@ -65,8 +65,7 @@ pub(crate) enum HandshakeRefusal {
     )]
     Node { who: String, expected: NodeId, ours: NodeId },
     #[error(
-        "{who} speaks protocol 1.{minor}, and this node needs 1.{OLDEST_MINOR} or later: upgrade \
-         it. A cluster of 0.1.8 or earlier must stop all its nodes for that"
+        "{who} speaks protocol 1.{minor}, and this node needs 1.{OLDEST_MINOR} or later: upgrade it"
     )]
     Version { who: String, minor: u16 },
     #[error("{0}")]

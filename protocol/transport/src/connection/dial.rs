@@ -29,10 +29,7 @@ use quorate_protocol::{
     succession::Kin,
 };
 use rustls_pki_types::CertificateDer;
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout},
-};
+use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{ConnectError, Connection, HandshakeOutcome, canonical, close_code};
@@ -51,10 +48,6 @@ use crate::{
     rest::IdleDialBackoff,
     translation::Translation,
 };
-
-/// How long a dial waits for the reason of a node that has ended the stream of `Hello` without an
-/// answer.
-const REASON_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A hook that sees each new connection before any caller can use it.
 pub trait Greeter: Send + Sync {
@@ -464,17 +457,7 @@ impl Dialer {
         let answer = match answer {
             Ok(answer) => answer,
             Err(StreamError::Connection(error)) => return Err(broken(&error)),
-            Err(error) => {
-                // Nodes up to 0.1.8 end the stream just before they close the connection with their
-                // reason.
-                if matches!(error, StreamError::Ended | StreamError::GivenUp(_))
-                    && let Ok(closed) = timeout(REASON_TIMEOUT, quic.closed()).await
-                {
-                    return Err(broken(&closed));
-                }
-
-                return Err(refuse(Close::Protocol, garbled(error.to_string())));
-            }
+            Err(error) => return Err(refuse(Close::Protocol, garbled(error.to_string()))),
         };
 
         let unread = |error: FrameError| refuse(Close::Protocol, garbled(error.to_string()));

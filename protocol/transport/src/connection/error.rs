@@ -185,11 +185,7 @@ impl ConnectError {
             Self::CertificateRefused { .. } => {
                 "issue one with `quorate certs` from the CA of the node's cluster"
             }
-            Self::Protocol { .. } => "upgrade the older side",
-            Self::Version { .. } => {
-                "upgrade the older side; a cluster of 0.1.8 or earlier must stop all its nodes \
-                 for that"
-            }
+            Self::Protocol { .. } | Self::Version { .. } => "upgrade the older side",
             Self::WrongNode { .. } => "is its address in the metadata out of date?",
             Self::Refused { .. } => "retry later",
             _ => return None,
