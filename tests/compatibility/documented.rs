@@ -62,7 +62,7 @@ fn every_released_subcommand_and_flag_is_still_there() {
 }
 
 /// The page of all settings is generated from the types that read them, and a test of the command
-/// keeps it up to date.
+/// keeps it up to date. Two released settings had no effect, and were removed on purpose.
 #[test]
 fn every_released_setting_is_still_there() {
     let page = include_str!("../../docs/reference/settings.md");
@@ -71,5 +71,5 @@ fn every_released_setting_is_still_there() {
 
     let released = include_str!("../released/api/settings.txt").lines();
     let gone: Vec<_> = released.filter(is_gone).collect();
-    assert!(gone.is_empty(), "gone from the settings: {gone:#?}");
+    assert_eq!(gone, ["shard.aggregate_partials", "meta.lag_threshold"], "gone from the settings");
 }

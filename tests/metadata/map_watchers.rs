@@ -39,7 +39,6 @@ fn who_was_cut_off_while_hundreds_of_groups_were_made_has_the_newest_map_soon() 
         let plan = Plan::of(3).configured(|_, config| {
             config.meta.snapshot_after = 50;
             config.meta.log_keep = 12;
-            config.meta.lag_threshold = 100;
         });
         let mut cluster = Cluster::simulated_with(plan, 551).await;
         let client = cluster.client().await;

@@ -35,9 +35,6 @@ pub struct MetaConfig {
     /// Log entries kept from before a snapshot, so that a member that was away briefly needs no
     /// snapshot. Default 1,024.
     pub log_keep: u64,
-    /// Log entries that a member may lag behind before the leader sends it a snapshot instead.
-    /// Default 8,192. It must be more than `snapshot_after`, else a snapshot would not help.
-    pub lag_threshold: u64,
     /// Most members with a vote; further ones only follow the log. Default 5.
     pub max_voters: u32,
     /// Largest encoded command in bytes. Default 1 MiB. Together with `append_bytes` it must fit
@@ -77,7 +74,6 @@ impl Default for MetaConfig {
             snapshot_timeout_ms: 30_000,
             snapshot_after: 4_096,
             log_keep: 1_024,
-            lag_threshold: 8_192,
             max_voters: 5,
             command_bytes: 1 << 20,
             append_bytes: 1 << 20,
@@ -109,9 +105,6 @@ impl MetaConfig {
         if self.snapshot_after == 0 || self.append_entries == 0 || self.max_voters == 0 {
             return refuse("snapshot_after, append_entries and max_voters must not be 0");
         }
-        if self.lag_threshold <= self.snapshot_after {
-            return refuse("lag_threshold must be larger than snapshot_after");
-        }
         if self.reconcile_ms == 0 || self.retry_max_ms == 0 {
             return refuse("reconcile_ms and retry_max_ms must not be 0");
         }
@@ -141,7 +134,6 @@ impl MetaConfig {
             election_timeout_max: election + 1,
             install_snapshot_timeout: self.snapshot_timeout_ms,
             max_payload_entries: self.append_entries,
-            replication_lag_threshold: self.lag_threshold,
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_after),
             max_in_snapshot_log_to_keep: self.log_keep,
             // A follower whose directory is lost or restored has less than it has acknowledged.
@@ -163,6 +155,13 @@ impl MetaConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn snapshots_may_be_rare() {
+        let config = MetaConfig { snapshot_after: 100_000, ..MetaConfig::default() };
+        config.check().unwrap();
+        config.raft(1).validate().unwrap();
+    }
 
     #[test]
     fn the_defaults_work_and_ids_have_different_timeouts() {

@@ -342,8 +342,7 @@ async fn entries_that_take_longer_than_heartbeats_arrive_also_at_a_new_member() 
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_far_behind_gets_a_snapshot() {
-    let config =
-        MetaConfig { snapshot_after: 16, log_keep: 4, lag_threshold: 20, ..MetaConfig::default() };
+    let config = MetaConfig { snapshot_after: 16, log_keep: 4, ..MetaConfig::default() };
     let mut cluster = Cluster::start(3, config).await;
     until("a leader", || cluster.leader().is_some()).await;
     let away = cluster.metas().into_iter().map(|meta| id_of(&meta));
@@ -509,12 +508,8 @@ async fn what_cannot_be_read_is_refused_before_raft_sees_it() {
 
 #[tokio::test(start_paused = true)]
 async fn the_log_gets_shorter_also_if_a_node_restarts_often() {
-    let mut cluster = Cluster::new(MetaConfig {
-        snapshot_after: 16,
-        lag_threshold: 20,
-        log_keep: 4,
-        ..MetaConfig::default()
-    });
+    let mut cluster =
+        Cluster::new(MetaConfig { snapshot_after: 16, log_keep: 4, ..MetaConfig::default() });
     cluster.bootstrap().await;
     for round in 0..6 {
         for i in 0..8 {

@@ -152,8 +152,6 @@ pub struct Config {
     /// Series whose keys a scan reads one by one; default 16,384. If the index selects more, the
     /// scan walks over all keys of the measurement.
     pub scan_series: usize,
-    /// Has no effect. It is accepted so that existing configuration files stay valid.
-    pub aggregate_partials: usize,
     /// Most buckets in a digest; default 100,000, about 100 bytes each.
     pub digest_buckets: usize,
     /// How often the node verifies all stored data in the background, in seconds; default 604,800,
@@ -210,7 +208,6 @@ impl Default for Config {
             scan_cache_bytes: 32 << 20,
             scan_fresh_bytes: 32 << 20,
             scan_series: 16_384,
-            aggregate_partials: 16_384,
             digest_buckets: 100_000,
             verify_interval_s: 7 * 24 * 3600,
             verify_rate_bytes: 4 << 20,

@@ -215,10 +215,12 @@ impl HostDirectory {
         let file = Some(self.config()).filter(|file| file.symlink_metadata().is_ok());
         let read = |text: &str| settings::read(text, MemoryAllowance::default(), true).map(drop);
         match settings::open(file.as_deref(), read) {
-            Err(Fail::Usage(why) | Fail::Failed(why)) => Err(Fail::failed(format!(
-                "{why}; the settings say where the node's data is, so nothing was deleted; correct them, and repeat this \
-                 command"
-            ))),
+            Err(Fail::Usage(why) | Fail::Failed(why)) => Err(Fail::Failed(why).map_facts(|facts| {
+                format!(
+                    "{facts}; the settings say where the node's data is, so nothing was deleted; \
+                     correct them, and repeat this command"
+                )
+            })),
             read => read,
         }
     }

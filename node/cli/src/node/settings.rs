@@ -85,13 +85,25 @@ pub(crate) fn open<T>(
         .map_err(|error| Fail::failed(format!("cannot read {shown}: {error}")))?
         .unwrap_or_default();
     let settings = read(&text).map_err(|ConfigFileProblem { line, message }| match file {
-        Some(_) => Fail::usage(format!("{shown} line {line}: {message}")),
+        Some(_) => refusal(&format!("{shown} line {line}"), &message),
         None => Fail::usage(message),
     })?;
     if variables::all().is_empty() {
         return Ok(settings);
     }
     with_variables(&text, read)
+}
+
+/// The failure for a wrong setting at `place`, which is a line of a file or a variable.
+pub(super) fn refusal(place: &str, message: &str) -> Fail {
+    let fail = Fail::usage(format!("{place}: {message}"));
+
+    // serde tells the kinds of its errors apart only by their text.
+    if message.starts_with("unknown field") {
+        fail.help("correct the name, or delete the setting if this version no longer has it")
+    } else {
+        fail
+    }
 }
 
 /// Applies the variables of the environment to the text of a valid file, and parses the result with
@@ -255,6 +267,21 @@ mod tests {
             assert_eq!((config.rate_limit, config.timeout_ms), (5, 2_000));
         }
         assert!(read("drain.rate_limit = 5\nhint_delivery.rate_limit = 6").is_err());
+    }
+
+    #[test]
+    fn the_error_for_an_unknown_setting_says_to_delete_it() {
+        let refusal_of = |text: &str| {
+            let Fail::Usage(why) = refusal("node.toml", &read(text).unwrap_err().message) else {
+                panic!("{text}")
+            };
+            why.to_string()
+        };
+
+        for text in ["shard.aggregate_partials = 16384", "[meta]\nlag_threshold = 8192"] {
+            assert!(refusal_of(text).contains("delete the setting"), "{text}");
+        }
+        assert!(!refusal_of("zone = 5").contains("delete the setting"));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, env};
 use serde_json::json;
 use toml::{Table, Value};
 
-use super::settings::{HINT_DELIVERY, RELEASED_NAME, UNITS};
+use super::settings::{HINT_DELIVERY, RELEASED_NAME, UNITS, refusal};
 use crate::fail::Fail;
 
 const PREFIX: &str = "QUORATE__";
@@ -43,7 +43,7 @@ pub(super) fn apply(
             check(&line(&name, value)).map_err(|why| errors.push(why)).is_ok()
         };
         let Some(value) = meanings.into_iter().find(|value| is_valid(value)) else {
-            return Err(Fail::usage(format!("{variable}: {}", errors.swap_remove(0))));
+            return Err(refusal(variable, &errors[0]));
         };
         insert(&name, &value, &mut lines);
     }
