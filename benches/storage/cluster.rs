@@ -145,7 +145,7 @@ impl World {
     /// All holders deliver, each at this many bytes per second at most; 0 for no limit.
     pub(crate) fn let_go(&self, rate: u64) {
         let mut config = NodeConfig::default();
-        config.drain.rate_limit = rate;
+        config.hint_delivery.rate_limit = rate;
         for node in self.members.values().filter_map(|member| member.node.as_ref()) {
             node.reload(&config);
         }
@@ -200,7 +200,7 @@ async fn launch(
     let credentials = authority.issue_node_in_memory(&format!("n{id}"), &sans, UnixTime::now())?;
     let data = root.path().join(id.to_string());
     let mut config = NodeConfig { data, listen, ..NodeConfig::default() };
-    config.drain.rate_limit = HELD;
+    config.hint_delivery.rate_limit = HELD;
     let host = if id == TARGET { &hosts.target } else { &hosts.holders };
     Ok(host.spawn(Node::start(config, credentials, NodeEnv::system(), mode)).await??)
 }

@@ -138,10 +138,9 @@ pub struct NodeConfig {
     pub feed: FeedConfig,
     /// The hint queues.
     pub handoff: HandoffConfig,
-    /// Delivering hints. A configuration file calls this table `hint_delivery`, or by its released
-    /// name `drain`.
-    #[serde(alias = "hint_delivery")]
-    pub drain: DrainConfig,
+    /// Delivering hints. Older configuration files call this table `drain`.
+    #[serde(alias = "drain")]
+    pub hint_delivery: DrainConfig,
     /// The Raft group of the metadata.
     pub meta: MetaConfig,
     /// How a removed node leaves the cluster.
@@ -189,7 +188,7 @@ impl Default for NodeConfig {
             shard: ShardConfig::default(),
             feed: FeedConfig::default(),
             handoff: HandoffConfig::default(),
-            drain: DrainConfig::default(),
+            hint_delivery: DrainConfig::default(),
             meta: MetaConfig::default(),
             leaving: LeavingConfig::default(),
             http_limits: HttpConfig::default(),
@@ -208,7 +207,7 @@ impl NodeConfig {
         let mut names: Vec<String> = ours.keys().chain(theirs.keys()).cloned().collect();
         names.sort_unstable();
         names.dedup();
-        names.retain(|name| name != "drain" && ours.get(name) != theirs.get(name));
+        names.retain(|name| name != "hint_delivery" && ours.get(name) != theirs.get(name));
         names
     }
 
@@ -288,7 +287,7 @@ mod tests {
         let old = NodeConfig::default();
         let mut new = old.clone();
         assert!(old.differences(&new).is_empty());
-        new.drain.rate_limit += 1;
+        new.hint_delivery.rate_limit += 1;
         assert!(old.differences(&new).is_empty());
         new.zone = Some("a".to_owned());
         new.handoff.max_bytes = 5;

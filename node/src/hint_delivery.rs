@@ -78,7 +78,7 @@ impl HintDeliveries {
     ) -> Self {
         let cx = Arc::clone(&replicas.cx);
         Self {
-            config: watch::Sender::new(cx.config.drain.clone()),
+            config: watch::Sender::new(cx.config.hint_delivery.clone()),
             cx,
             handoff,
             replicas,

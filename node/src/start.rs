@@ -511,11 +511,11 @@ impl Node {
         }
     }
 
-    /// Applies the settings that can change while the node runs, which are those of `[drain]`.
+    /// Applies the settings that can change while the node runs, which are `[hint_delivery]`.
     /// Returns the names of the other settings that differ, which need a restart.
     #[doc(hidden)]
     pub fn reload(&self, config: &NodeConfig) -> Vec<String> {
-        self.services.deliveries.reconfigure(&config.drain);
+        self.services.deliveries.reconfigure(&config.hint_delivery);
         self.services.cx.config.differences(config)
     }
 

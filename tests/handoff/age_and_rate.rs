@@ -152,7 +152,7 @@ fn hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts() {
         let plan = Plan::of(3).configured(|_, config| {
             config.handoff.max_age_seconds = 60;
             config.shard.fold_age_ms = 100;
-            config.drain.aside_records = 250;
+            config.hint_delivery.aside_records = 250;
         });
         let mut cluster = Cluster::simulated_with(plan, 114).await;
         let client = cluster.client().await;
@@ -267,7 +267,7 @@ fn a_queue_purged_to_the_last_hint_takes_and_delivers_the_next() {
 
 /// How long three hundred hints take to drain at this rate, and how many bytes they are.
 async fn drain_at(rate: u64, seed: u64) -> (Duration, u64) {
-    let plan = Plan::of(3).configured(move |_, config| config.drain.rate_limit = rate);
+    let plan = Plan::of(3).configured(move |_, config| config.hint_delivery.rate_limit = rate);
     let mut cluster = Cluster::simulated_with(plan, seed).await;
     let client = cluster.client().await;
     let ledger = Ledger::new();

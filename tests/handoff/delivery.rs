@@ -185,8 +185,8 @@ fn any_is_accepted_while_the_queue_drains() {
     simulated(async {
         // A kilobyte a second: the drain takes minutes.
         let plan = Plan::of(3).configured(|_, config| {
-            config.drain.rate_limit = 1_000;
-            config.drain.message_records = 4;
+            config.hint_delivery.rate_limit = 1_000;
+            config.hint_delivery.message_records = 4;
         });
         let mut cluster = Cluster::simulated_with(plan, 33).await;
         let client = cluster.client().await;

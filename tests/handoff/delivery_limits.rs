@@ -137,7 +137,7 @@ fn holders_that_drain_at_once_find_a_node_busy_and_lose_nothing() {
         // One message at a time, of all holders, and the journal takes its time.
         let little = |_: NodeId, config: &mut quorate_node::NodeConfig| {
             config.hint_receive_bytes = 1;
-            config.drain.message_records = 5;
+            config.hint_delivery.message_records = 5;
         };
         let ledger = Ledger::new();
         let (mut cluster, client) =
@@ -156,7 +156,9 @@ fn holders_that_drain_at_once_find_a_node_busy_and_lose_nothing() {
 #[ignore = "slow"]
 fn a_limit_that_is_changed_while_the_node_runs_counts_at_once() {
     simulated(async {
-        let slow = |_: NodeId, config: &mut quorate_node::NodeConfig| config.drain.rate_limit = 100;
+        let slow = |_: NodeId, config: &mut quorate_node::NodeConfig| {
+            config.hint_delivery.rate_limit = 100
+        };
         let ledger = Ledger::new();
         let (mut cluster, client) =
             with_hints(Plan::of(3).configured(slow), 411, 300, &ledger).await;
@@ -170,7 +172,7 @@ fn a_limit_that_is_changed_while_the_node_runs_counts_at_once() {
         assert!(before.pending > 200, "a hundred bytes a second: {before:?}");
         for node in [ONE, TWO] {
             let mut config = quorate_node::NodeConfig::default();
-            config.drain.rate_limit = 0;
+            config.hint_delivery.rate_limit = 0;
             let others = cluster.node(node).reload(&config);
             assert!(others.contains(&"data".to_owned()), "{others:?}");
         }

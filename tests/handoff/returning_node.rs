@@ -62,7 +62,7 @@ struct Outage {
 impl Outage {
     async fn prepare(seed: u64, adjust: fn(NodeId, &mut NodeConfig)) -> Self {
         let plan = plan(3).configured(move |node, config| {
-            config.drain.rate_limit = LIMIT;
+            config.hint_delivery.rate_limit = LIMIT;
             adjust(node, config);
         });
         let mut world = Loaded::start(Cluster::simulated_with(plan, seed).await, 3).await;
@@ -163,7 +163,7 @@ impl Outage {
 fn rows_travel_once_and_at_the_holders_limit_while_reads_go_elsewhere() {
     simulated(async {
         let only_the_holder = |node, config: &mut NodeConfig| {
-            config.drain.rate_limit = if node == HOLDER { LIMIT } else { 0 };
+            config.hint_delivery.rate_limit = if node == HOLDER { LIMIT } else { 0 };
         };
         let outage = Outage::returned(1, only_the_holder).await;
         for _ in 0..10 {
@@ -270,7 +270,7 @@ fn rows_of_dropped_hints_and_of_other_shards_do_not_wait() {
 fn rows_of_hints_that_expire_during_the_delivery_are_repaired() {
     simulated(async {
         let slow = |_, config: &mut NodeConfig| {
-            config.drain.rate_limit = LIMIT / 10;
+            config.hint_delivery.rate_limit = LIMIT / 10;
             config.handoff.max_age_seconds = 20;
         };
         Outage::returned(7, slow).await.assert_whole_after(seconds(100)).await;
@@ -325,7 +325,8 @@ fn the_limit_returns_when_no_read_needs_the_replica_any_more() {
 #[ignore = "slow"]
 fn a_lost_disk_and_a_repair_by_hand_keep_their_own_limits() {
     simulated(async {
-        let mut outage = Outage::returned(10, |_, config| config.drain.rate_limit = 100).await;
+        let mut outage =
+            Outage::returned(10, |_, config| config.hint_delivery.rate_limit = 100).await;
         sleep(seconds(10)).await;
         assert!(outage.rows().await < ROWS / 4);
         let map = outage.world.client.map();
@@ -355,7 +356,7 @@ fn a_mark_of_a_sick_owner_does_not_hold_up_that_of_another() {
         // Without comparisons, only marks bring rows.
         let only_marks = |_, config: &mut NodeConfig| {
             config.compare_s = 0;
-            config.drain.rate_limit = 0;
+            config.hint_delivery.rate_limit = 0;
         };
         let outage = Outage::prepare(13, only_marks).await;
         outage.miss(DATABASE, 1..BATCHES + 1, &[]).await;
@@ -369,8 +370,8 @@ fn a_mark_of_a_sick_owner_does_not_hold_up_that_of_another() {
 
 #[test]
 fn without_a_limit_a_node_returns_at_once() {
-    let none: fn(NodeId, &mut NodeConfig) = |_, config| config.drain.rate_limit = 0;
-    for adjust in [none, |_, config| config.drain = NodeConfig::default().drain] {
+    let none: fn(NodeId, &mut NodeConfig) = |_, config| config.hint_delivery.rate_limit = 0;
+    for adjust in [none, |_, config| config.hint_delivery = NodeConfig::default().hint_delivery] {
         simulated(async {
             let outage = Outage::returned(11, adjust).await;
             sleep(seconds(3)).await;
@@ -387,7 +388,8 @@ fn without_a_limit_a_node_returns_at_once() {
 fn a_node_that_has_started_repairs_itself_and_answers_beside_a_sick_owner() {
     for case in ["dead", "hung reads", "hung syncs", "late link", "narrow link"] {
         simulated(async {
-            let mut outage = Outage::prepare(12, |_, config| config.drain.rate_limit = 0).await;
+            let mut outage =
+                Outage::prepare(12, |_, config| config.hint_delivery.rate_limit = 0).await;
             outage.world.cluster.stop(BACK).await;
             outage.miss(DATABASE, 1..BATCHES + 1, &[]).await;
             let cluster = &mut outage.world.cluster;

@@ -171,7 +171,7 @@ fn a_hint_larger_than_a_segment_is_kept_and_delivered() {
 #[ignore = "slow"]
 fn everything_closes_in_the_middle_of_writes_and_drains() {
     simulated(async {
-        let plan = Plan::of(3).configured(|_, config| config.drain.rate_limit = 2_000);
+        let plan = Plan::of(3).configured(|_, config| config.hint_delivery.rate_limit = 2_000);
         let mut cluster = Cluster::simulated_with(plan, 104).await;
         let client = cluster.client().await;
         let ledger = Arc::new(Ledger::new());

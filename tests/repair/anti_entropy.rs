@@ -176,8 +176,8 @@ async fn restart_behind(world: &mut Loaded) {
     world.cluster.stop(THREE).await;
     // Hints trickle, so the third node gives them all of their head start.
     let mut config = quorate_node::NodeConfig::default();
-    config.drain.rate_limit = 1;
-    config.drain.message_records = 1;
+    config.hint_delivery.rate_limit = 1;
+    config.hint_delivery.message_records = 1;
     for node in [ONE, TWO] {
         world.cluster.node(node).reload(&config);
     }

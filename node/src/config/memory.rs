@@ -101,8 +101,9 @@ impl NodeConfig {
         config.hint_receive_bytes = (hints / 2) as u32;
         config.handoff.group_bytes = size(hints / 4);
         config.handoff.queue_bytes = size(hints);
-        config.drain.message_bytes = config.drain.message_bytes.min(size(hints / 16));
-        config.drain.aside_records = size(hints / KIB);
+        config.hint_delivery.message_bytes =
+            config.hint_delivery.message_bytes.min(size(hints / 16));
+        config.hint_delivery.aside_records = size(hints / KIB);
         config.feed.total_bytes = of(FEED_BUDGET, 1024 * MIB);
         config
     }
@@ -113,7 +114,7 @@ impl NodeConfig {
     pub fn memory_parts(&self) -> Vec<Part> {
         let limits = &self.limits;
         let shard = &self.shard;
-        let drain = &self.drain;
+        let delivery = &self.hint_delivery;
         let part = |name, bytes: &[u64]| Part {
             name,
             bytes: bytes.iter().fold(0, |sum, bytes| sum.saturating_add(*bytes)),
@@ -142,7 +143,7 @@ impl NodeConfig {
             shard.repair_bytes,
             self.hint_receive_bytes.into(),
             self.handoff.group_bytes as u64,
-            (drain.window as u64).saturating_mul(drain.message_bytes as u64),
+            (delivery.window as u64).saturating_mul(delivery.message_bytes as u64),
         ];
 
         vec![

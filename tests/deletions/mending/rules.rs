@@ -475,8 +475,8 @@ fn a_mend_needs_room_for_its_records() {
 fn a_mend_waits_for_all_owners_and_their_hints() {
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| {
-            config.drain.rate_limit = 100;
-            config.drain.message_records = 1;
+            config.hint_delivery.rate_limit = 100;
+            config.hint_delivery.message_records = 1;
         });
         let (mut cluster, scene) = Scene::start(plan, 1).await;
         scene.put("m v=1 1").await;

@@ -12,10 +12,7 @@ use quorate_node::config::{
 };
 use quorate_transport::config::{CertificatesConfig, TransportConfig};
 
-use super::{
-    hosted::HostedGatewayConfig,
-    settings::{HINT_DELIVERY, RELEASED_NAME},
-};
+use super::{hosted::HostedGatewayConfig, settings::HINT_DELIVERY};
 use crate::memory::MemorySetting;
 
 /// The settings of one table of the file.
@@ -59,8 +56,7 @@ pub(super) fn sections() -> Vec<SettingsSection> {
         SettingsSection::of::<GatewayConfig>("gateway_settings"),
         SettingsSection::of::<Limits>("gateway_settings.query"),
     ];
-    let tables: Vec<&str> =
-        sections.iter().map(|section| section.table).chain([RELEASED_NAME]).collect();
+    let tables: Vec<&str> = sections.iter().map(|section| section.table).collect();
     for section in &mut sections {
         section.settings.retain(|(name, _)| !tables.contains(&name.as_str()));
     }

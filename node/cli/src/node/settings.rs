@@ -40,21 +40,15 @@ impl NodeFileSettings {
     /// All settings by name, as in the file.
     pub(super) fn table(&self) -> Result<Table, toml::ser::Error> {
         let mut all = Table::try_from(&self.node)?;
-        rename(&mut all, RELEASED_NAME, HINT_DELIVERY);
         all.extend(Table::try_from(&self.hosted)?);
         all.extend(Table::try_from(self.memory.setting)?);
         Ok(all)
     }
 }
 
-/// The table for the delivery of hints, and the name that it has in the library and in older files.
+/// The table for the delivery of hints, and the name that it has in older files.
 pub(super) const HINT_DELIVERY: &str = "hint_delivery";
 pub(super) const RELEASED_NAME: &str = "drain";
-
-fn rename(table: &mut Table, from: &str, to: &str) {
-    let value = table.remove(from);
-    table.extend(value.map(|value| (to.to_owned(), value)));
-}
 
 /// The suffixes that give a setting its unit, and the length of each unit in ns.
 pub(super) const UNITS: [(&str, u128); 3] =
@@ -165,7 +159,9 @@ fn apply<T: Serialize + DeserializeOwned>(
     // Only the table as it is written knows the lines of errors.
     take::<T>(text, table.clone())?;
     let mut written: Table = take(text, table)?;
-    rename(&mut written, HINT_DELIVERY, RELEASED_NAME);
+    if let Some(delivery) = written.remove(RELEASED_NAME) {
+        written.insert(HINT_DELIVERY.to_owned(), delivery);
+    }
     if !query.is_empty()
         && let Value::Table(all) = written.entry("query").or_insert(Table::new().into())
     {
@@ -260,7 +256,7 @@ mod tests {
     #[test]
     fn the_delivery_of_hints_keeps_its_released_name() {
         let read = |text: &str| {
-            super::read(text, MemoryAllowance::default(), false).map(|all| all.node.drain)
+            super::read(text, MemoryAllowance::default(), false).map(|all| all.node.hint_delivery)
         };
         for table in ["drain", "hint_delivery"] {
             let config = read(&format!("[{table}]\nrate_limit = 5\ntimeout = \"2s\"")).unwrap();

@@ -124,7 +124,7 @@ mod tests {
             (node.future_limit_s, node.meta.heartbeat_ms, node.zone.as_deref()),
             (5, 300, Some("1"))
         );
-        assert_eq!((node.drain.rate_limit, node.drain.timeout_ms), (7, 2_000));
+        assert_eq!((node.hint_delivery.rate_limit, node.hint_delivery.timeout_ms), (7, 2_000));
         assert_eq!(hosted.gateway_settings.allowed_hosts, ["a.lan", "b.lan"]);
         for (name, value) in
             [("MEMROY", "1GiB"), ("MEMORY", "much"), ("FUTURE_LIMIT_S", "1\nzone = 'a'")]

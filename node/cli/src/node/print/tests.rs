@@ -67,7 +67,7 @@ fn take_listeners(config: &mut GatewayConfig) {
 /// Whether two files say the same.
 fn same(one: &NodeFileSettings, other: &NodeFileSettings) -> bool {
     one.node.differences(&other.node).is_empty()
-        && one.node.drain == other.node.drain
+        && one.node.hint_delivery == other.node.hint_delivery
         && one.hosted == other.hosted
 }
 
@@ -98,7 +98,7 @@ fn what_is_printed_is_what_is_read() {
     other.node.data = "/var/lib/quorate".into();
     other.node.limits.queries = 7;
     other.node.transport.max_mtu = 1_300;
-    other.node.drain.rate_limit += 1;
+    other.node.hint_delivery.rate_limit += 1;
     other.hosted.gateway_settings.open = true;
     other.hosted.gateway_settings.allowed_hosts = vec!["a".to_owned(), "b.example".to_owned()];
     let short = print(&other, false).unwrap();
