@@ -5,10 +5,10 @@
 //! `addresses` chooses where a node listens, `reach` checks that it is reached there, `service`
 //! starts it, and `container` does all of that as the entry point of the image. `reset` undoes it.
 //! `extend` keeps the certificates of a single node from ending. `moved` lets a copy of the
-//! directory use its own files, `launcher` sees through a copied script of an earlier release, and
-//! `running` finds the processes of nodes. `own_node` keeps the commands of a copy from its
-//! original, and `take_over` lets a copy replace that. `pods` has the operator's steps for
-//! Kubernetes. `handover` gives what root creates in a container to the node's user.
+//! directory use its own files, and `running` finds the processes of nodes. `own_node` keeps the
+//! commands of a copy from its original, and `take_over` lets a copy replace that. `pods` has the
+//! operator's steps for Kubernetes. `handover` gives what root creates in a container to the node's
+//! user.
 //!
 //! Invariants: `host.json` is the first file of a node to be written, and marks the directory as
 //! ours. A directory that has a node's files without it is left untouched. Every later step can be
@@ -21,7 +21,6 @@ pub(crate) mod handover;
 pub(crate) mod init;
 pub(crate) mod invite;
 pub(crate) mod join;
-pub(crate) mod launcher;
 mod loopback;
 pub(crate) mod moved;
 mod own_node;

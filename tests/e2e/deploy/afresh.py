@@ -3,6 +3,8 @@
 Invariant: a refused command leaves every file as it was.
 """
 
+import re
+import shlex
 import shutil
 import signal
 import unittest
@@ -150,16 +152,13 @@ class Afresh(unittest.TestCase):
         stop(host)
         host.run("cp -a quorate present")
         (host.dir / "run").write_text(RELEASED_RUN.format(host.dir))
-        host.run("for copy in typed cron wrapped unclear repeated deleted before; do cp -a quorate $copy; done")
+        host.run("for copy in old repeated deleted before; do cp -a quorate $copy; done")
         host.run("quorate reset --dir deleted --yes --accept-loss; test ! -e deleted")
-        for start in ["true && unclear/run; exit", "cd unclear; exec ./run", "export QUORATE_DIR=unclear; exec unclear/run"]:
+        for start in ["old/run", "quorate/run"]:
             host.refuses(start, "it is unclear which node is meant")
         for copy, start in {
             "present": ["present/run"],
-            "typed": ["bash", "-c", "typed/run"],
-            "cron": ["sh", "-c", "~/cron/run >> log 2>&1"],
-            "wrapped": ["flock", "lock", "sh", "wrapped/run"],
-            "unclear": ["quorate", "node", "--certs", "unclear/certs", "--config", "unclear/node.toml"],
+            "old": ["quorate", "node", "--certs", "old/certs", "--config", "old/node.toml"],
             "repeated": ["quorate", "init", "--advertise", "127.0.0.1", "--dir", "repeated"],
         }.items():
             host.start(start)
@@ -169,10 +168,12 @@ class Afresh(unittest.TestCase):
             self.assertNotIn(str(host.dir), host.run(f"cat {copy}/run {copy}/node.toml"))
         host.run("diff -r before quorate")
 
-        # This launcher leaves no sign of the copy, so the original starts. The commands of a copy must not reach it.
-        host.start(["before/run"])
+        # The printed command starts the original, and corrects its script. The commands of a copy must not reach it.
+        [advice] = re.findall(r"'(quorate node [^']*)'", host.attempt("quorate/run").stderr)
+        host.start(shlex.split(advice))
         wait_until("the original", lambda: host.succeeds("quorate export d"))
-        self.assertIn(f"this is the node of {host.dir};", host.log())
+        self.assertNotEqual((host.dir / "run").read_text(), RELEASED_RUN.format(host.dir))
+        host.refuses("before/run", "it is unclear which node is meant")
         for copy in ["before", "present"]:
             for command in ["ql 'DROP DATABASE d'", "init --advertise 127.0.0.1"]:
                 host.refuses(f"quorate {command}", f"would reach that of {host.dir},", QUORATE_DIR=copy)
@@ -180,6 +181,7 @@ class Afresh(unittest.TestCase):
         host.kill()
 
         host.run("mv quorate moved")
+        host.refuses("before/run", "give its new path in both flags")
         host.start(["moved/run"])
         wait_until("the moved node", lambda: "v=1" in host.attempt("quorate export d", QUORATE_DIR="moved").stdout)
         self.assertFalse(host.dir.exists())

@@ -96,7 +96,7 @@ class Host:
     def node(self) -> Iterator[Path]:
         """Runs the node, and gives the file of its log."""
         log = self.top / "log"
-        words = [self.program, "node", "--config", self.dir / "node.toml", "--certs", self.dir / "certs", "--bootstrap"]
+        words = [self.program, "node", "--certs", self.dir / "certs", "--config", self.dir / "node.toml", "--bootstrap"]
         with log.open("w") as file, subprocess.Popen(words, env=self.env, stdout=subprocess.PIPE, stderr=file) as node:
             try:
                 if b'"ready":true' not in node.stdout.readline():

@@ -219,11 +219,12 @@ pub(crate) async fn run(args: ContainerArgs, env: Env) -> Result<(), Fail> {
             // This replaces the user's variable, which would win over the node's file.
             next.env("QUORATE__RETENTION_GRACE_S", seconds.to_string());
         }
+        // The node may refuse these flags in the other order, as those of a script of 0.1.6.
         next.arg("node")
-            .arg("--config")
-            .arg(host.config())
             .arg("--certs")
             .arg(host.certs())
+            .arg("--config")
+            .arg(host.config())
             .args(record.start_flags());
     }
     Err(Fail::failed(format!("cannot start the node: {}", next.exec())))

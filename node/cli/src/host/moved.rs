@@ -10,7 +10,9 @@
 //! another path.
 
 use std::{
-    env, fs,
+    env,
+    ffi::OsString,
+    fs,
     ops::Range,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
@@ -321,6 +323,34 @@ fn rewrite(file: &Path, old: &str, new: &str) -> Result<bool, Fail> {
         disk::replace_with_mode(file, new.as_bytes(), mode).map_err(unusable(file))?;
     }
     Ok(old != new)
+}
+
+/// Refuses the arguments that the script `run` of 0.1.6 or earlier gives to the program. They name
+/// the origin's files also in a copy, which would then start its original.
+pub(crate) fn check_arguments(arguments: &[OsString]) -> Result<(), Fail> {
+    let Some((dir, flags)) = script::released_line(arguments) else { return Ok(()) };
+    let host = HostDirectory::at(Some(dir.to_owned()))?;
+
+    // The package's unit has the same arguments. A directory that is gone may have been moved.
+    let has_script = is_host(dir) && !host.script().is_empty();
+    if host.is_system() || (dir.exists() && !has_script) {
+        return Ok(());
+    }
+
+    let certs = script::quoted(&host.certs());
+    let config = script::quoted(&host.config());
+    let flags: String =
+        flags.iter().map(|flag| format!(" {}", script::quoted(Path::new(flag)))).collect();
+    let dir = dir.display();
+    Err(Fail::failed(format!(
+        "a script 'run' of 0.1.6 or earlier names {dir} with these arguments even after it was \
+         copied or moved, so it is unclear which node is meant"
+    ))
+    .help(format!(
+        "start the node of {dir} with 'quorate node --certs {certs} --config {config}{flags}', \
+         which also corrects its script"
+    ))
+    .help("for a directory that was copied or moved, give its new path in both flags"))
 }
 
 /// Prepares the start of a node whose settings are those of a host. `data` is the value of

@@ -62,12 +62,7 @@ fn fixed_files(dir: &Path) -> String {
     format!("--config {} --certs {}", quoted(&dir.join("node.toml")), quoted(&dir.join("certs")))
 }
 
-/// Whether this is a script of those releases, which starts the node of `dir` wherever it lies.
-pub(super) fn is_released(script: &str, dir: &Path) -> bool {
-    script.contains(&fixed_files(dir))
-}
-
-/// The directory and the further flags, if such a script may have given these arguments.
+/// The directory and the further flags, if a script of 0.1.6 may have given these arguments.
 pub(super) fn released_line(arguments: &[OsString]) -> Option<(&Path, &[OsString])> {
     let [_, first, config, second, certs, flags @ ..] = arguments else { return None };
     let dir = Path::new(config).parent().filter(|dir| dir.is_absolute())?;
@@ -76,7 +71,7 @@ pub(super) fn released_line(arguments: &[OsString]) -> Option<(&Path, &[OsString
 }
 
 /// The words of a shell's command, without their quotes. Some may be empty.
-pub(super) fn words(text: &str) -> impl Iterator<Item = PathBuf> {
+fn words(text: &str) -> impl Iterator<Item = PathBuf> {
     let mut characters = text.chars();
     iter::from_fn(move || (!characters.as_str().is_empty()).then(|| next_word(&mut characters)))
 }

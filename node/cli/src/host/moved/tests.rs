@@ -71,6 +71,38 @@ fn paths_after_start(root: &TempDir, name: &str) -> Result<Vec<String>, Fail> {
 }
 
 #[test]
+fn the_arguments_of_a_script_of_0_1_6_are_refused_unless_no_script_can_have_given_them() {
+    let check = |root: &TempDir, name: &str, flags: [&str; 2]| {
+        let host = host(root, name);
+        let mut arguments = vec![OsString::from("node")];
+        for flag in flags {
+            let path = if flag == "--config" { host.config() } else { host.certs() };
+            arguments.extend([flag.into(), path.into_os_string()]);
+        }
+        arguments.push("--bootstrap".into());
+        check_arguments(&arguments)
+    };
+    let released = ["--config", "--certs"];
+
+    for form in FORMS {
+        let root = machine(form);
+        assert_eq!(check(&root, "a", released).is_err(), form.has_script, "{form:?}");
+        assert!(check(&root, "a", ["--certs", "--config"]).is_ok(), "{form:?}");
+    }
+
+    // Settings that the user has written by hand belong to no host.
+    let root = machine(Form { has_script: true, is_recorded: false });
+    sh(&root, "mkdir own; touch own/node.toml own/run; mv a moved");
+    assert!(check(&root, "own", released).is_ok());
+
+    let Err(Fail::Failed(why)) = check(&root, "a", released) else { panic!("it starts") };
+    let dir = root.path().join("a");
+    let dir = dir.display();
+    let advice = format!("'quorate node --certs {dir}/certs --config {dir}/node.toml --bootstrap'");
+    assert!(why.to_string().contains(&advice), "{why}");
+}
+
+#[test]
 fn paths_follow_the_directory_unless_the_user_has_chosen_them() {
     let data = "mkdir disk; cp -a a/data disk; sed -i 's,/a/data,/disk/data,' a/node.toml";
     let both =
