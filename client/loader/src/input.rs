@@ -186,9 +186,6 @@ impl OpenInput {
         let mut cutter = self.selector.cutter(1);
         let mut left = to.offset;
         let mut rest = Vec::new();
-        let mut checkpoint = to.clone();
-        let mut unchecked = checkpoint.before.as_mut().and_then(ParserContext::unchecked_table);
-        self.selector.set_precision(parsing.precision, self.times.has_precision());
         while left > 0 {
             let next = if has_ended { cutter.take_at_end() } else { cutter.take(usize::MAX) };
             let Some(mut chunk) = next else {
@@ -208,9 +205,6 @@ impl OpenInput {
             rest = chunk.text.split_off(length);
             left -= length as u64;
             self.hash.update(&chunk.text);
-            if let (LineSelector::Rows(tables), Some(table)) = (&self.selector, &mut unchecked) {
-                tables.replay(table, &chunk);
-            }
             if to.uses_default_time {
                 self.times.replay(chunk, parsing);
             }
@@ -219,7 +213,7 @@ impl OpenInput {
         if self.hash.digest() != to.hash {
             return Err(format!("{} differs from the input that was already loaded", self.name));
         }
-        self.checkpoint = checkpoint;
+        self.checkpoint = to.clone();
 
         rest.extend(cutter.into_unread());
         if rest.is_empty() {
@@ -233,6 +227,14 @@ impl OpenInput {
             // The last line that was loaded had no newline, and has become longer.
             return Err(format!("{} has grown within the last line that was loaded", self.name));
         }
+        if to.before.as_ref().is_some_and(ParserContext::has_unchecked_table) {
+            return Err(
+                "version 0.1.11 or earlier began it, and did not record its guesses about \
+                        the table; finish it with version 0.1.12, or load the whole input again"
+                    .to_owned(),
+            );
+        }
+
         let source = std::mem::replace(&mut self.source, Box::new(io::empty()));
         self.source = Box::new(Cursor::new(rest).chain(source));
         Ok(InputRemainder::More)

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     chunk::{ChunkFormat, LineChunk},
     contexts::{DestinationPolicy, ExportContexts, ExportPosition},
-    csv::{CsvTable, CsvTables, TableContext, TagLookup},
+    csv::{CsvTables, TableContext, TagLookup},
     cutter::ChunkCutter,
     scan::LineEndScanner,
 };
@@ -35,12 +35,9 @@ pub(crate) enum ParserContext {
 }
 
 impl ParserContext {
-    /// See [`TableContext::unchecked_table`].
-    pub(crate) fn unchecked_table(&mut self) -> Option<&mut CsvTable> {
-        match self {
-            Self::Context(_) => None,
-            Self::Heading(heading) => heading.unchecked_table(),
-        }
+    /// See [`TableContext::has_unchecked_table`].
+    pub(crate) fn has_unchecked_table(&self) -> bool {
+        matches!(self, Self::Heading(heading) if heading.has_unchecked_table())
     }
 }
 

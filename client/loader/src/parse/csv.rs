@@ -35,7 +35,7 @@ mod zone;
 
 pub use options::{CsvOptions, RepeatedHour};
 pub(crate) use replacing::{mark_replacing_rows, refuse_replacing_first_rows};
-pub(crate) use rows::{CsvRowFormat, CsvTable};
+pub(crate) use rows::CsvRowFormat;
 pub(crate) use settings::CsvSettings;
 pub(crate) use stored::TagLookup;
 pub(crate) use tables::{CsvTables, TableContext};

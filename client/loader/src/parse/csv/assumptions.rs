@@ -156,19 +156,6 @@ pub(super) fn check(
     check_unit(table, &evidence)
 }
 
-/// Gathers what rows show that are already loaded. Only a later row can still stop the load, and
-/// times that were stored in 1970 stay there.
-pub(super) fn recall(rows: &CsvRowFormat, table: &mut CsvTable, all: &[(&str, usize)]) {
-    if !std::mem::replace(&mut table.is_checked, true) {
-        table.assumptions = Assumptions::new(table, &rows.settings);
-    }
-
-    let _ = check(rows, table, all);
-    if table.assumptions.unit == TimeUnit::Assumed {
-        table.assumptions.unit = TimeUnit::Certain;
-    }
-}
-
 /// Whether the table may have points between thousands, and some column has had no number such as
 /// `980` yet.
 fn needs_whole_numbers(table: &CsvTable) -> bool {

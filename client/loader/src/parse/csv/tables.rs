@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     annotations::{CsvAnnotations, HeaderCell},
-    assumptions::{self, Assumptions},
+    assumptions::Assumptions,
     cells::{cells, quote},
     first_rows::check_losses,
     guess::complete,
@@ -59,11 +59,10 @@ pub(crate) struct TableContext {
 }
 
 impl TableContext {
-    /// The table, if version 0.1.11 has loaded rows of it. That version recorded no assumptions, so
-    /// [`CsvTables::replay`] has to find them.
-    pub(crate) fn unchecked_table(&mut self) -> Option<&mut CsvTable> {
-        let table = self.table.as_mut().filter(|table| table.comma.is_some() && !table.is_checked);
-        table.map(Arc::make_mut)
+    /// Whether version 0.1.11 or earlier has loaded rows of the table. Those versions recorded no
+    /// assumptions, so further rows cannot be checked against them.
+    pub(crate) fn has_unchecked_table(&self) -> bool {
+        self.table.as_ref().is_some_and(|table| table.comma.is_some() && !table.is_checked)
     }
 }
 
@@ -135,21 +134,6 @@ impl CsvTables {
         self.has_rows = heading.table.as_ref().is_some_and(|table| table.comma.is_some());
         if !heading.needs_zone {
             Arc::make_mut(&mut self.settings).times = self.settings.times.assuming_utc();
-        }
-    }
-
-    /// Updates the assumptions of a table from a chunk that an earlier run has loaded.
-    pub(crate) fn replay(&self, table: &mut CsvTable, chunk: &LineChunk) {
-        if table.is_checked && !table.assumptions.are_open() {
-            return;
-        }
-
-        // Rows count as the first ones of their table while it has no decimal mark.
-        let comma = table.comma.filter(|_| table.is_checked);
-        let rows = CsvRowFormat::new(Arc::new(CsvTable { comma, ..table.clone() }), &self.settings);
-        let all: Vec<_> = chunk.rows().filter(|(row, _)| rows.check_time(row).is_ok()).collect();
-        if !all.is_empty() {
-            assumptions::recall(&rows, table, &all);
         }
     }
 

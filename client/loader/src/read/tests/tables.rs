@@ -218,31 +218,21 @@ fn rows_that_would_replace_those_of_another_annotated_table_are_rejected() {
 }
 
 #[test]
-fn rows_that_follow_a_checkpoint_of_0_1_11_are_checked_against_the_earlier_rows() {
+fn a_table_that_0_1_11_has_begun_is_refused_unless_it_is_complete() {
     let words = ["--format", "csv", "--measurement", "m"];
-    let resume = |loaded: &str, appended: &str| {
-        let mut last = serde_json::Value::Null;
-        load(open(&words, loaded.as_bytes()), 100, &InputCheckpoint::start(), |checkpoint, _| {
-            last = serde_json::to_value(checkpoint).unwrap();
-        });
-        let table = last["before"]["heading"]["table"].as_object_mut().unwrap();
-        table.retain(|key, _| key != "assumptions" && key != "is_checked");
+    let loaded = "time;v\n1;980\n";
+    let mut last = serde_json::Value::Null;
+    load(open(&words, loaded.as_bytes()), 100, &InputCheckpoint::start(), |checkpoint, _| {
+        last = serde_json::to_value(checkpoint).unwrap();
+    });
+    let table = last["before"]["heading"]["table"].as_object_mut().unwrap();
+    table.retain(|key, _| key != "assumptions" && key != "is_checked");
+    let checkpoint: InputCheckpoint = serde_json::from_value(last).unwrap();
 
-        let input = open(&words, format!("{loaded}{appended}").as_bytes());
-        load(input, 100, &serde_json::from_value(last).unwrap(), |_, _| {})
-    };
-
-    for (loaded, appended, advice) in [
-        ("time;v\n1;980\n", "2;1.250\n", "--decimal"),
-        ("time;v\n01.12.2024;1\n", "01.13.2024;2\n", "--time-format"),
-    ] {
-        let Loaded { points, stopped, .. } = resume(loaded, appended);
-        let stopped = stopped.expect(appended);
-        assert!(points.is_empty() && stopped.contains(advice) && stopped.contains("state file"));
-    }
-    for loaded in ["time;v\n0;980\n1;0.5\n", "time;v\n1;2.500\n"] {
-        assert_eq!(resume(loaded, "2;1.250\n"), points(&["m v=1.25 2"]));
-    }
+    let resume = |text: &str| open(&words, text.as_bytes()).skip(&checkpoint, Options::default());
+    assert_eq!(resume(loaded), Ok(InputRemainder::Nothing));
+    let refusal = resume(&format!("{loaded}2;1.250\n")).unwrap_err();
+    assert!(refusal.contains("load the whole input again"), "{refusal}");
 }
 
 #[test]

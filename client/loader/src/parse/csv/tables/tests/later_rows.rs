@@ -145,20 +145,17 @@ fn a_name_or_a_pattern_that_says_utc_needs_no_zone() {
     }
 }
 
-/// Options cannot be added to a load that resumes, so it keeps its zone, its unit and its columns.
+/// Options cannot be added to a load that resumes, so it keeps its zone and its columns.
 #[test]
-fn a_load_that_0_1_11_has_begun_continues_as_it_began() {
-    let stored = r#"{"table":{"separator":59,"comma":false,"is_own":false,"columns":[
+fn a_load_that_has_begun_in_utc_continues_so_on_any_machine() {
+    let stored = r#"{"table":{"separator":59,"comma":false,"is_own":false,"is_checked":true,
+        "columns":[
             {"name":"","role":"ignored","guess":null,"part":0},
             {"name":"time","role":"time","guess":null,"part":0},
             {"name":"v","role":{"field":null},"guess":"Float","part":0,"is_undeclared":true}]},
         "annotations":{"types":[],"groups":[],"defaults":[]},"separator":null,"order":{}}"#;
     let mut tables = outside_utc();
-    let mut heading: TableContext = serde_json::from_str(stored).unwrap();
-    let text = b";time;v\n6;1704067100;970\n".to_vec();
-    let loaded = LineChunk { text, first_line: 1, format: tables.form(), source: None };
-    tables.replay(heading.unchecked_table().unwrap(), &loaded);
-    tables.resume(&heading);
+    tables.resume(&serde_json::from_str(stored).unwrap());
 
     let (points, errors, stopped) = read_in(&tables, "7;1970-01-01;980\n8;1704067200;1.25\n", 100);
     assert_eq!((errors, stopped), (vec![], None));
