@@ -15,11 +15,11 @@ use futures_util::future::BoxFuture;
 use quorate_client::{
     Batch, Client, Level, Query,
     admin::ClusterMap,
-    read::{Grid, Listed, Rows, SeriesWindows},
+    read::{Listed, Reduced},
 };
 use quorate_influxql::{
     Bytes, Engine, Error, InfluxQl, Limits,
-    source::{Items, Source},
+    source::{Items, Pushdown, Source},
 };
 use quorate_tests::harness::limit::simulated;
 
@@ -37,12 +37,9 @@ impl Source for Stalling {
         Source::confirm(&self.0, level)
     }
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        Source::rows(&self.0, query)
-    }
-
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        Source::windows(&self.0, query, grid)
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
+        let pushdown = pushdown.by_series(&query);
+        Source::read(&self.0, query, pushdown)
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

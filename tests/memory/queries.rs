@@ -15,16 +15,20 @@ use futures_util::{
     future::{BoxFuture, join_all},
     stream,
 };
-use quorate_client::{Batch, Level, Point, Query, admin::ClusterMap, read::SeriesWindows};
+use quorate_client::{
+    Batch, Level, Point, Query,
+    admin::ClusterMap,
+    read::{Reduced, SeriesWindows},
+};
 use quorate_influxql::{
     Bound, Context, Engine, Error, Limit, Limits, Memory, parse,
-    source::{Items, Source},
+    source::{Items, Pushdown, Source},
 };
 use quorate_protocol::{
     batch::{Column, Presence, Values},
     id::Version,
     rows::Rows,
-    select::{Content, Evaluator, Grid, Listed, Output},
+    select::{Content, Evaluator, Listed, Output},
 };
 use quorate_tests::harness::fuzz::allocator::peak_of;
 use tokio::{runtime::Builder, task::yield_now};
@@ -88,7 +92,7 @@ impl Generated {
         Arc::new(Self { map, series: series.into(), reads: 0.into(), served: Arc::default() })
     }
 
-    fn read(&self, query: &Query, output: Output) -> Items<(Bytes, Content)> {
+    fn evaluate(&self, query: &Query, output: Output) -> Items<(Bytes, Content)> {
         self.reads.fetch_add(1, Relaxed);
         let evaluator = Evaluator::new(query.selection(output)).unwrap();
         let all = Arc::clone(&self.series);
@@ -113,20 +117,16 @@ impl Source for Generated {
         async { Ok(()) }.boxed()
     }
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        let rows = |(key, content)| match content {
-            Content::Rows(rows) => (key, rows),
-            Content::Windows(_) => panic!("rows were asked for"),
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
+        let output =
+            pushdown.grid_by_series(&query).map_or_else(|| query.output(), Output::Windows);
+        let item = |(key, content): (Bytes, Content)| match content {
+            Content::Rows(rows) => (key.clone(), Reduced::Rows(key, rows)),
+            Content::Windows(fields) => {
+                (key.clone(), Reduced::Windows(SeriesWindows { key, fields }))
+            }
         };
-        self.read(&query, query.output()).map_ok(rows).boxed()
-    }
-
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        let windows = |(key, content)| match content {
-            Content::Windows(fields) => SeriesWindows { key, fields },
-            Content::Rows(_) => panic!("windows were asked for"),
-        };
-        self.read(&query, Output::Windows(grid)).map_ok(windows).boxed()
+        self.evaluate(&query, output).map_ok(item).boxed()
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
 use quorate_client::{
     Batch, Level, Query,
     read::{Reduced, SeriesWindows},
@@ -29,7 +29,7 @@ use quorate_protocol::{
 
 use crate::{
     error::Error,
-    source::{self, Items, Source},
+    source::{self, Items, Pushdown, Source, rows_item, windows_item},
 };
 
 /// The rows in a piece without pushdown. The number is small, so that operators cross many piece
@@ -101,7 +101,7 @@ impl Memory {
         )
     }
 
-    fn read(&self, query: &Query, output: Output) -> Result<Vec<(Bytes, Rows)>, Error> {
+    fn selected_rows(&self, query: &Query, output: Output) -> Result<Vec<(Bytes, Rows)>, Error> {
         Ok(self
             .evaluate(query, output)?
             .into_iter()
@@ -111,7 +111,7 @@ impl Memory {
 
     fn pieces(&self, query: &Query) -> Result<Vec<(Bytes, Rows)>, Error> {
         if self.pushes_down {
-            return self.read(query, query.output());
+            return self.selected_rows(query, query.output());
         }
         let cut = |(key, rows): (Bytes, Rows)| {
             let piece =
@@ -122,7 +122,7 @@ impl Memory {
             }
             pieces
         };
-        Ok(self.read(query, ALL_ROWS)?.into_iter().flat_map(cut).collect())
+        Ok(self.selected_rows(query, ALL_ROWS)?.into_iter().flat_map(cut).collect())
     }
 
     fn partials(&self, query: &Query, grid: Grid) -> Result<Vec<SeriesWindows>, Error> {
@@ -137,7 +137,7 @@ impl Memory {
             let fields = rows.columns.iter().map(|column| fold(&key, &rows.times, column, &grid));
             SeriesWindows { fields: fields.collect(), key }
         };
-        Ok(self.read(query, ALL_ROWS)?.into_iter().map(windows).collect())
+        Ok(self.selected_rows(query, ALL_ROWS)?.into_iter().map(windows).collect())
     }
 
     /// Computes a query's aggregates by group and window, as tables that each cover some series.
@@ -173,7 +173,7 @@ impl Memory {
 
     fn names(&self, query: &Query, listed: &Listed) -> Result<Vec<Bytes>, Error> {
         let mut names = BTreeSet::new();
-        for (key, _) in self.read(query, ALL_ROWS)? {
+        for (key, _) in self.selected_rows(query, ALL_ROWS)? {
             listed.names(&key, |name| names.extend([Bytes::copy_from_slice(name)]));
         }
         Ok(names.into_iter().take(query.limit.unwrap_or(usize::MAX)).collect())
@@ -200,11 +200,19 @@ pub(crate) fn evaluate<'a>(
     Ok(answers.collect())
 }
 
-pub(crate) fn rows_of(key: Bytes, content: Content) -> Option<(Bytes, Rows)> {
+/// The answer of a series as an item of [`Source::read`].
+pub(crate) fn item_of((key, content): (Bytes, Content)) -> (Bytes, Reduced) {
+    match content {
+        Content::Rows(rows) => rows_item((key, rows)),
+        Content::Windows(fields) => windows_item(SeriesWindows { key, fields }),
+    }
+}
+
+fn rows_of(key: Bytes, content: Content) -> Option<(Bytes, Rows)> {
     if let Content::Rows(rows) = content { Some((key, rows)) } else { None }
 }
 
-pub(crate) fn windows_of(key: Bytes, content: Content) -> Option<SeriesWindows> {
+fn windows_of(key: Bytes, content: Content) -> Option<SeriesWindows> {
     if let Content::Windows(fields) = content { Some(SeriesWindows { key, fields }) } else { None }
 }
 
@@ -305,18 +313,17 @@ impl Source for Memory {
         std::future::ready(Ok(())).boxed()
     }
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        items(self.pieces(&query))
-    }
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
+        if self.pushes_down
+            && let Pushdown::Groups(grouping) = &pushdown
+            && let Some(tables) = self.tables(&query, grouping.clone())
+        {
+            return items(Ok(tables));
+        }
 
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        items(self.partials(&query, grid))
-    }
-
-    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        match self.pushes_down.then(|| self.tables(&query, grouping.clone())).flatten() {
-            Some(tables) => items(Ok(tables)),
-            None => source::by_series(self, query, grouping.grid_by_series().cloned()),
+        match pushdown.grid_by_series(&query) {
+            Some(grid) => items(self.partials(&query, grid)).map_ok(windows_item).boxed(),
+            None => items(self.pieces(&query)).map_ok(rows_item).boxed(),
         }
     }
 

@@ -27,19 +27,16 @@ use futures_util::{
     StreamExt, TryFutureExt, TryStreamExt,
     stream::{self, Peekable},
 };
-use quorate_client::{
-    Query,
-    read::{Rows, SeriesWindows},
-};
+use quorate_client::{Query, read::Reduced};
 use quorate_protocol::{
     point::key::{tags_of, unescape_tag},
-    select::{Condition, Grid, Listed},
+    select::{Condition, Listed},
 };
 
 use crate::{
     error::Error,
     limits::{Budget, Held},
-    source::{self, Items, Source, forward},
+    source::{self, Items, Pushdown, Source, forward},
 };
 
 /// The maximum number of bytes that this module adds to a request.
@@ -165,14 +162,10 @@ enum FilterSelectivity {
 impl Source for FilteredSource {
     forward!(|wrapper| &*wrapper.source => map, confirm, write);
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        let read = |source: &dyn Source, query| source.rows(query);
-        self.clone().read(query, read, |(key, _)| key).try_flatten_stream().boxed()
-    }
-
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        let read = move |source: &dyn Source, query| source.windows(query, grid.clone());
-        self.clone().read(query, read, |series| &series.key).try_flatten_stream().boxed()
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
+        // The filter tests the key of each item, which a table of several series does not have.
+        let pushdown = pushdown.by_series(&query);
+        self.clone().values(query, pushdown).try_flatten_stream().boxed()
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
@@ -181,18 +174,17 @@ impl Source for FilteredSource {
 }
 
 impl FilteredSource {
-    /// Runs `read` for the accepted series only. `key` returns the series key of an item.
-    async fn read<T: Send + 'static>(
+    /// Reads the accepted series only.
+    async fn values(
         self,
         query: Query,
-        read: impl Fn(&dyn Source, Query) -> Items<T> + Send + 'static,
-        key: fn(&T) -> &Bytes,
-    ) -> Result<Items<T>, Error> {
+        pushdown: Pushdown,
+    ) -> Result<Items<(Bytes, Reduced)>, Error> {
         let share = self.share(&query).await?;
         if share == FilterSelectivity::Most {
             return Ok(self.drop_rejected(
-                read(&*self.source, query),
-                key,
+                self.source.read(query, pushdown),
+                |(key, _)| key,
                 Arc::clone(&self.filter.accepts),
             ));
         }
@@ -209,9 +201,9 @@ impl FilteredSource {
                 Ok::<_, Error>(batch.map(|batch| (batch, (keys, budget))))
             });
         let answers = batches.map_ok(move |batch: KeyBatch| {
-            let items = read(&*self.source, narrowed(&query, batch.condition()));
+            let items = self.source.read(narrowed(&query, batch.condition()), pushdown.clone());
             let has = move |key: &[u8]| batch.has(key);
-            self.drop_rejected(items, key, Arc::new(has))
+            self.drop_rejected(items, |(key, _)| key, Arc::new(has))
         });
         Ok(answers.try_flatten().boxed())
     }

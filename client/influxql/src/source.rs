@@ -6,7 +6,7 @@
 
 mod cluster;
 
-use std::{ops::Range, sync::Arc};
+use std::{future::ready, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream::BoxStream};
@@ -33,6 +33,37 @@ pub(crate) const AUTOGEN: &str = "autogen";
 /// stops the read.
 pub type Items<T> = BoxStream<'static, Result<T, Error>>;
 
+/// What a source computes from the values of a query.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Pushdown {
+    /// The rows, in pieces. Each is a [`Reduced::Rows`].
+    Rows,
+    /// The partial aggregates for each series, field and window. Each is a [`Reduced::Windows`].
+    Windows(Grid),
+    /// The aggregates by group and window, as [`reduce`](quorate_client::Client::reduce) gives
+    /// them. A source may answer for [`Self::grid_by_series`] instead.
+    Groups(Grouping),
+}
+
+impl Pushdown {
+    /// The grid for a source that answers series by series, or `None` if it must give rows.
+    #[must_use]
+    pub fn grid_by_series(&self, query: &Query) -> Option<Grid> {
+        match self {
+            Self::Rows => None,
+            Self::Windows(grid) => Some(grid.clone()),
+            Self::Groups(_) if query.pick.is_some() => None,
+            Self::Groups(grouping) => grouping.grid_by_series().cloned(),
+        }
+    }
+
+    /// The same read without aggregates of several series.
+    #[must_use]
+    pub fn by_series(&self, query: &Query) -> Self {
+        self.grid_by_series(query).map_or(Self::Rows, Self::Windows)
+    }
+}
+
 /// The data that statements read and write. [`Client`](quorate_client::Client) is the source for a
 /// cluster.
 pub trait Source: Send + Sync + 'static {
@@ -43,17 +74,9 @@ pub trait Source: Send + Sync + 'static {
     /// Brings the map up to date, as far as a read at this level needs it.
     fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>>;
 
-    /// The rows of a query, each piece with its series key.
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)>;
-
-    /// The partial aggregates of a query, for each series, field and window.
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows>;
-
-    /// The aggregates of a query by group and window, as [`reduce`](quorate_client::Client::reduce)
-    /// gives them. By default they come by series.
-    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        by_series(self, query, grouping.grid_by_series().cloned())
-    }
+    /// The values of a query. Each item comes with a key before which all series are complete.
+    /// Unless the read is for groups, that is the key of the item's own series.
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)>;
 
     /// Names from the index of the series that a query selects, ascending and each once.
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes>;
@@ -100,6 +123,26 @@ pub trait Source: Send + Sync + 'static {
     }
 }
 
+impl dyn Source {
+    /// The rows of a query, each piece with its series key.
+    pub fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+        let rows = |(_, item)| match item {
+            Reduced::Rows(key, rows) => ready(Ok(Some((key, rows)))),
+            _ => ready(Ok(None)),
+        };
+        self.read(query, Pushdown::Rows).try_filter_map(rows).boxed()
+    }
+
+    /// The partial aggregates of a query, for each series, field and window.
+    pub fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
+        let windows = |(_, item)| match item {
+            Reduced::Windows(series) => ready(Ok(Some(series))),
+            _ => ready(Ok(None)),
+        };
+        self.read(query, Pushdown::Windows(grid)).try_filter_map(windows).boxed()
+    }
+}
+
 /// Implements the listed methods of [`Source`] for a wrapper, by forwarding each call to the source
 /// that `$inner` returns. A wrapper must list each method explicitly, because forwarding most of
 /// them would let a read bypass it.
@@ -107,9 +150,7 @@ macro_rules! forward {
     ($inner:expr => $($method:ident),+) => { $(forward!(@$method $inner);)+ };
     (@map $inner:expr) => { forward!($inner, map() -> Arc<quorate_client::admin::ClusterMap>); };
     (@confirm $inner:expr) => { forward!($inner, confirm(level: quorate_client::Level) -> source::CompletionFuture<'_>); };
-    (@rows $inner:expr) => { forward!($inner, rows(query: quorate_client::Query) -> Items<(Bytes, Rows)>); };
-    (@windows $inner:expr) => { forward!($inner, windows(query: quorate_client::Query, grid: Grid) -> Items<SeriesWindows>); };
-    (@groups $inner:expr) => { forward!($inner, groups(query: quorate_client::Query, by: Grouping) -> Items<(Bytes, Reduced)>); };
+    (@read $inner:expr) => { forward!($inner, read(query: quorate_client::Query, pushdown: source::Pushdown) -> Items<(Bytes, quorate_client::read::Reduced)>); };
     (@list $inner:expr) => { forward!($inner, list(query: quorate_client::Query, listed: Listed) -> Items<Bytes>); };
     (@within $inner:expr) => { forward!($inner, within(query: &quorate_client::Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)>); };
     (@listing_after $inner:expr) => { forward!($inner, listing_after(name: Bytes) -> Option<Arc<dyn Source>>); };
@@ -161,22 +202,14 @@ pub(crate) fn lost_groups(
     old.groups.iter().filter(is_lost).map(|group| group.start..group.end).collect()
 }
 
-/// Reads rows if the query has a pick or there is no grid, and otherwise windows. Each item comes
-/// with the key of its series.
-pub(crate) fn by_series(
-    source: &(impl Source + ?Sized),
-    query: Query,
-    grid: Option<Grid>,
-) -> Items<(Bytes, Reduced)> {
-    match grid.filter(|_| query.pick.is_none()) {
-        Some(grid) => source
-            .windows(query, grid)
-            .map_ok(|series| (series.key.clone(), Reduced::Windows(series)))
-            .boxed(),
-        None => {
-            source.rows(query).map_ok(|(key, rows)| (key.clone(), Reduced::Rows(key, rows))).boxed()
-        }
-    }
+/// A piece of rows as an item of [`Source::read`].
+pub(crate) fn rows_item((key, rows): (Bytes, Rows)) -> (Bytes, Reduced) {
+    (key.clone(), Reduced::Rows(key, rows))
+}
+
+/// The windows of a series as an item of [`Source::read`].
+pub(crate) fn windows_item(series: SeriesWindows) -> (Bytes, Reduced) {
+    (series.key.clone(), Reduced::Windows(series))
 }
 
 /// Finds the database that a statement names.

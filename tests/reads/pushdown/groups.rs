@@ -14,11 +14,11 @@ use futures_util::{
 use quorate_client::{
     Batch, Client, Level, Point, Query,
     admin::{ClusterMap, DeleteQuery},
-    read::{Grid, Grouping, Listed, ReadOptions, Reduced, Rows, SeriesWindows},
+    read::{Grid, Grouping, Listed, ReadOptions, Reduced},
 };
 use quorate_influxql::{
     Bound, Context, Engine, Error, Limits, parse_commands,
-    source::{Items, Source},
+    source::{Items, Pushdown, Source},
 };
 use quorate_protocol::{id::NodeId, map::Wish};
 use quorate_tests::harness::{
@@ -62,30 +62,27 @@ impl Source for Asked {
         self.client.confirm(level)
     }
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
         let sent = Arc::clone(&self.sent);
-        let count = move |(_, rows): &(Bytes, Rows)| sent.lock().unwrap().rows += rows.len();
-        self.client.rows(query).inspect_ok(count).boxed()
-    }
+        let grouping = match pushdown {
+            Pushdown::Rows => {
+                let count = move |(_, item): &(Bytes, Reduced)| {
+                    if let Reduced::Rows(_, rows) = item {
+                        sent.lock().unwrap().rows += rows.len();
+                    }
+                };
+                return self.client.read(query, pushdown).inspect_ok(count).boxed();
+            }
+            Pushdown::Windows(_) => return self.client.read(query, pushdown),
+            Pushdown::Groups(grouping) => grouping,
+        };
 
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        self.client.windows(query, grid)
-    }
-
-    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
         let Some(bytes) = self.table_bytes else {
             return match query.pick {
-                Some(_) => self
-                    .rows(query)
-                    .map_ok(|(key, rows)| (key.clone(), Reduced::Rows(key, rows)))
-                    .boxed(),
-                None => self
-                    .windows(query, grouping.grid)
-                    .map_ok(|series| (series.key.clone(), Reduced::Windows(series)))
-                    .boxed(),
+                Some(_) => self.read(query, Pushdown::Rows),
+                None => self.read(query, Pushdown::Windows(grouping.grid)),
             };
         };
-        let sent = Arc::clone(&self.sent);
         let count = move |(_, item): &(Bytes, Reduced)| {
             let mut sent = sent.lock().unwrap();
             *if matches!(item, Reduced::Groups(_)) {
@@ -98,7 +95,8 @@ impl Source for Asked {
                     series.fields.iter().map(|field| field.windows.len()).sum::<usize>();
             }
         };
-        self.client.groups(query, Grouping { bytes, ..grouping }).inspect_ok(count).boxed()
+        let pushdown = Pushdown::Groups(Grouping { bytes, ..grouping });
+        self.client.read(query, pushdown).inspect_ok(count).boxed()
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

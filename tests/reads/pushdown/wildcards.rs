@@ -8,11 +8,11 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture};
 use quorate_client::{
     Batch, Client, Level, Query,
     admin::ClusterMap,
-    read::{Grid, Grouping, Listed, Reduced, Rows, SeriesWindows},
+    read::{Listed, Reduced},
 };
 use quorate_influxql::{
     Bound, Chunk, Context, Engine, Error, Limits, parse,
-    source::{Items, Source},
+    source::{Items, Pushdown, Source},
 };
 use quorate_tests::harness::{
     cluster::Cluster,
@@ -32,20 +32,6 @@ struct Watched {
     reads: Arc<Mutex<usize>>,
 }
 
-impl Watched {
-    fn read<T: 'static>(&self, items: Items<T>) -> Items<T> {
-        *self.reads.lock().unwrap() += 1;
-        let Self { client, arriving, .. } = self.clone();
-        let started = async move {
-            if !arriving.is_empty() {
-                put(&client, "default", &arriving).await.unwrap();
-            }
-            items
-        };
-        started.flatten_stream().boxed()
-    }
-}
-
 impl Source for Watched {
     fn map(&self) -> Arc<ClusterMap> {
         self.client.map()
@@ -55,16 +41,18 @@ impl Source for Watched {
         self.client.confirm(level)
     }
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        self.read(self.client.rows(query))
-    }
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
+        *self.reads.lock().unwrap() += 1;
+        let items = Source::read(&self.client, query, pushdown);
 
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        self.read(self.client.windows(query, grid))
-    }
-
-    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        self.read(self.client.groups(query, grouping))
+        let Self { client, arriving, .. } = self.clone();
+        let started = async move {
+            if !arriving.is_empty() {
+                put(&client, "default", &arriving).await.unwrap();
+            }
+            items
+        };
+        started.flatten_stream().boxed()
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

@@ -21,7 +21,7 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use quorate_client::{
     Query,
     admin::ClusterMap,
-    read::{Condition, Grid, Grouping, Listed, Partial, Reduced, Rows, SeriesWindows},
+    read::{Condition, Grid, Listed, Partial, Reduced, SeriesWindows},
 };
 use quorate_memory::MutexExt;
 use quorate_protocol::{
@@ -37,7 +37,7 @@ use quorate_protocol::{
 use crate::{
     error::Error,
     limits::{Budget, Held},
-    source::{self, Items, Source, forward},
+    source::{self, Items, Pushdown, Source, forward},
 };
 
 /// Reads are shared only if a statement has at least this many measurements.
@@ -94,9 +94,7 @@ struct Questions {
 /// The kind of a read, with what it needs beside its query.
 #[derive(Clone, PartialEq)]
 enum Form {
-    Rows,
-    Windows(Grid),
-    Groups(Grouping),
+    Values(Pushdown),
     Names(Listed),
 }
 
@@ -133,24 +131,26 @@ struct BufferedAnswer {
 impl Form {
     /// Reads a query. Each item comes with a key before which all series or names are complete.
     fn read(&self, source: &dyn Source, query: Query) -> Items<(Bytes, AnswerItem)> {
-        let items = match self {
-            Self::Rows => source::by_series(source, query, None),
-            Self::Windows(grid) => source::by_series(source, query, Some(grid.clone())),
-            Self::Groups(grouping) => source.groups(query, grouping.clone()),
+        match self {
+            Self::Values(pushdown) => {
+                let items = source.read(query, pushdown.clone());
+                items.map_ok(|(key, item)| (key, AnswerItem::Data(item))).boxed()
+            }
             Self::Names(listed) => {
                 let names = source.list(query, listed.clone());
-                return names.map_ok(|name| (name.clone(), AnswerItem::Name(name))).boxed();
+                names.map_ok(|name| (name.clone(), AnswerItem::Name(name))).boxed()
             }
-        };
-        items.map_ok(|(key, item)| (key, AnswerItem::Data(item))).boxed()
+        }
     }
 
     fn bytes(&self) -> usize {
         let of_grid = |grid: &Grid| size_of_val(grid.changes(i64::MIN..i64::MAX));
         match self {
-            Self::Rows | Self::Names(_) => 0,
-            Self::Windows(grid) => of_grid(grid),
-            Self::Groups(grouping) => of_grid(&grouping.grid) + size_of_val(&grouping.tags[..]),
+            Self::Values(Pushdown::Rows) | Self::Names(_) => 0,
+            Self::Values(Pushdown::Windows(grid)) => of_grid(grid),
+            Self::Values(Pushdown::Groups(grouping)) => {
+                of_grid(&grouping.grid) + size_of_val(&grouping.tags[..])
+            }
         }
     }
 }
@@ -268,11 +268,11 @@ impl ReadAheadSource {
 
     /// Returns the buffered answer to a read if there is one, and otherwise reads it alone. The
     /// keys that come with buffered items are empty.
-    fn read<T: Send + 'static>(
+    fn read_shared<T: Send + 'static>(
         &self,
         query: Query,
         form: Form,
-        open: fn(Bytes, AnswerItem) -> Option<T>,
+        open: impl Fn(Bytes, AnswerItem) -> Option<T> + Send + 'static,
     ) -> Items<T> {
         let shared = Arc::clone(&self.0);
         let started = async move {
@@ -516,31 +516,20 @@ fn fields_among<'a>(
 impl Source for ReadAheadSource {
     forward!(|wrapper| &*wrapper.0.source => map, confirm, listing_after, write, look_back_floor, copies, skip_failed);
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
         if !self.shares(&query) {
-            return self.0.source.rows(query);
+            return self.0.source.read(query, pushdown);
         }
-        self.read(query, Form::Rows, |_, item| match item {
-            AnswerItem::Data(Reduced::Rows(key, rows)) => Some((key, rows)),
-            _ => None,
-        })
-    }
 
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        if !self.shares(&query) {
-            return self.0.source.windows(query, grid);
-        }
-        self.read(query, Form::Windows(grid), |_, item| match item {
-            AnswerItem::Data(Reduced::Windows(series)) => Some(series),
-            _ => None,
-        })
-    }
-
-    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        if !self.shares(&query) {
-            return self.0.source.groups(query, grouping);
-        }
-        self.read(query, Form::Groups(grouping), |key, item| match item {
+        // Buffered items come without keys, which only a read of groups may lack.
+        let is_by_series = !matches!(pushdown, Pushdown::Groups(_));
+        self.read_shared(query, Form::Values(pushdown), move |key, item| match item {
+            AnswerItem::Data(Reduced::Rows(key, rows)) if is_by_series => {
+                Some(source::rows_item((key, rows)))
+            }
+            AnswerItem::Data(Reduced::Windows(series)) if is_by_series => {
+                Some(source::windows_item(series))
+            }
             AnswerItem::Data(item) => Some((key, item)),
             AnswerItem::Name(_) => None,
         })
@@ -550,7 +539,7 @@ impl Source for ReadAheadSource {
         if !self.shares(&query) {
             return self.0.source.list(query, listed);
         }
-        self.read(query, Form::Names(listed), |_, item| match item {
+        self.read_shared(query, Form::Names(listed), |_, item| match item {
             AnswerItem::Name(name) => Some(name),
             AnswerItem::Data(_) => None,
         })

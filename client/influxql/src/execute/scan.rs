@@ -42,7 +42,7 @@ use crate::{
     limits::Held,
     plan::tree::ScanNode,
     series_filter::for_keys,
-    source::{Items, Source, by_series},
+    source::{Items, Pushdown, Source},
 };
 
 /// The maximum number of attempts at a read while other queries hold the memory that it needs.
@@ -399,17 +399,17 @@ impl ScanOperator {
                 if let Some(pick) = &mut query.pick {
                     pick.grid = pick.grid.within(times.clone());
                 }
-                match &grouping {
-                    Some(grouping) => {
+                let pushdown = match (&grouping, &partials) {
+                    (Some(grouping), _) => {
                         let grid = grouping.grid.within(times);
-                        source.groups(query, Grouping { grid, ..Grouping::clone(grouping) })
+                        Pushdown::Groups(Grouping { grid, ..Grouping::clone(grouping) })
                     }
-                    None => by_series(
-                        source,
-                        query,
-                        partials.as_ref().map(|partials| partials.within(times)),
-                    ),
-                }
+                    (None, Some(grid)) if query.pick.is_none() => {
+                        Pushdown::Windows(grid.within(times))
+                    }
+                    (None, _) => Pushdown::Rows,
+                };
+                source.read(query, pushdown)
             })
         });
 

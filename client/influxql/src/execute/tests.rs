@@ -3,18 +3,20 @@
 use std::sync::{Mutex, atomic::AtomicUsize};
 
 use futures_util::{TryStreamExt, future::BoxFuture};
-use quorate_client::{
-    Batch, Level, Point, Query,
-    read::{Reduced, SeriesWindows},
-};
+use quorate_client::{Batch, Level, Point, Query, read::Reduced};
 use quorate_protocol::{
     point::Value,
-    rows::Rows,
-    select::{Grid, Grouping, Listed},
+    select::{Grouping, Listed},
 };
 
 use super::*;
-use crate::{Bound, Engine, Limits, error::Limit, memory::Memory, parse, source::Items};
+use crate::{
+    Bound, Engine, Limits,
+    error::Limit,
+    memory::Memory,
+    parse,
+    source::{Items, Pushdown},
+};
 
 mod additions;
 mod advice;
@@ -78,17 +80,21 @@ impl Source for Watched {
         self.call().confirm(level)
     }
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        self.counted(self.call().rows(query), |(_, rows)| rows.len())
-    }
-
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        self.call().windows(query, grid)
-    }
-
-    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        let grouping = Grouping { bytes: grouping.bytes.min(self.table_bytes), ..grouping };
-        self.counted(self.call().groups(query, grouping), |(_, item)| item.bytes())
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
+        match pushdown {
+            Pushdown::Rows => {
+                self.counted(self.call().read(query, pushdown), |(_, item)| match item {
+                    Reduced::Rows(_, rows) => rows.len(),
+                    _ => panic!("rows were asked for"),
+                })
+            }
+            Pushdown::Windows(_) => self.call().read(query, pushdown),
+            Pushdown::Groups(grouping) => {
+                let grouping = Grouping { bytes: grouping.bytes.min(self.table_bytes), ..grouping };
+                let items = self.call().read(query, Pushdown::Groups(grouping));
+                self.counted(items, |(_, item)| item.bytes())
+            }
+        }
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, future::BoxFuture, stream};
 use quorate_client::{
     Batch, Level, Query,
-    read::{Grid, Grouping, Listed, Reduced, Rows, SeriesWindows},
+    read::{Listed, Reduced},
 };
 
 use super::{Budget, pool::PoolClass};
 use crate::{
     error::Error,
-    source::{self, Items, Source, forward},
+    source::{self, Items, Pushdown, Source, forward},
 };
 
 /// The buffer size that is enough for a read of rows. The pieces of a series are then large enough,
@@ -71,7 +71,7 @@ struct BudgetedSource {
 
 impl BudgetedSource {
     /// Reserves buffers of the size that `size` chooses, and then begins the read with `start`.
-    fn read<T: Send + 'static>(
+    fn charged<T: Send + 'static>(
         &self,
         query: Query,
         size: fn(&Budget, &Query) -> usize,
@@ -100,20 +100,13 @@ impl BudgetedSource {
 impl Source for BudgetedSource {
     forward!(|wrapper| &*wrapper.source => map, confirm, look_back_floor, copies, skip_failed);
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        self.read(query, Budget::row_bytes, |source, query| source.rows(query))
-    }
-
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        self.read(query, usual_bytes, |source, query| source.windows(query, grid))
-    }
-
-    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        self.read(query, usual_bytes, |source, query| source.groups(query, grouping))
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
+        let size = if pushdown == Pushdown::Rows { Budget::row_bytes } else { usual_bytes };
+        self.charged(query, size, |source, query| source.read(query, pushdown))
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
-        self.read(query, usual_bytes, |source, query| source.list(query, listed))
+        self.charged(query, usual_bytes, |source, query| source.list(query, listed))
     }
 
     fn listing_after(&self, name: Bytes) -> Option<Arc<dyn Source>> {

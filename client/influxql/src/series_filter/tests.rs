@@ -36,15 +36,13 @@ fn counted<T: 'static>(items: Items<T>, count: &Arc<AtomicUsize>) -> Items<T> {
 impl Source for Strict {
     forward!(|wrapper| &*wrapper.memory => map, confirm, write);
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
         query.check().unwrap();
-        counted(self.memory.rows(query), &self.series)
-    }
-
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        query.check().unwrap();
-        self.reads.fetch_add(1, Relaxed);
-        counted(self.memory.windows(query, grid), &self.series)
+        let pushdown = pushdown.by_series(&query);
+        if pushdown != Pushdown::Rows {
+            self.reads.fetch_add(1, Relaxed);
+        }
+        counted(self.memory.read(query, pushdown), &self.series)
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

@@ -10,13 +10,10 @@ use futures_util::{Stream, StreamExt, TryFutureExt, TryStreamExt};
 use quorate_client::{
     Batch, Client, Level, Query, WriteOptions,
     admin::ClusterMap,
-    read::{
-        Grid, Grouping, Listed, ReadOptions, Reduced, Rows, SeriesWindows, WAIT_FOR_CONNECTION,
-        WAIT_FOR_MAJORITY,
-    },
+    read::{Listed, ReadOptions, Reduced, WAIT_FOR_CONNECTION, WAIT_FOR_MAJORITY},
 };
 
-use super::{CompletionFuture, Items, Source, forward};
+use super::{CompletionFuture, Items, Pushdown, Source, forward, rows_item, windows_item};
 use crate::{error::Error, source};
 
 /// How long the nodes get to confirm that a map is current.
@@ -52,19 +49,19 @@ impl Source for ClusterSource {
         })
     }
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
         let Self { client, options } = self.clone();
-        items(async move { client.query_with(query, options).await })
-    }
-
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        let Self { client, options } = self.clone();
-        items(async move { client.aggregate_with(query, grid, options).await })
-    }
-
-    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        let Self { client, options } = self.clone();
-        items(async move { client.reduce_with(query, grouping, options).await })
+        match pushdown {
+            Pushdown::Rows => {
+                items(async move { Ok(client.query_with(query, options).await?.map_ok(rows_item)) })
+            }
+            Pushdown::Windows(grid) => items(async move {
+                Ok(client.aggregate_with(query, grid, options).await?.map_ok(windows_item))
+            }),
+            Pushdown::Groups(grouping) => {
+                items(async move { client.reduce_with(query, grouping, options).await })
+            }
+        }
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
@@ -97,16 +94,8 @@ impl Source for Client {
         })
     }
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        ClusterSource::of(self).rows(query)
-    }
-
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        ClusterSource::of(self).windows(query, grid)
-    }
-
-    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        ClusterSource::of(self).groups(query, grouping)
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
+        ClusterSource::of(self).read(query, pushdown)
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

@@ -15,20 +15,20 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use quorate_client::{
     Level, Query,
-    read::{Rows, SeriesWindows},
+    read::{Reduced, Rows},
 };
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::Version,
-    select::{Content, Grid, Listed, Output},
+    select::{Listed, Output},
 };
 
 use crate::{
     Budget, Held, Schedule,
     continuous::stride::Step,
     error::Error,
-    memory::{evaluate, rows_of, windows_of},
-    source::{self, Items, Source, forward},
+    memory::{evaluate, item_of},
+    source::{self, Items, Pushdown, Source, forward},
 };
 
 /// The cache takes at most this many bytes. It also takes at most a query's memory divided by
@@ -119,16 +119,22 @@ impl ReadThroughCache {
         self.state.locked().answers.insert(request, Arc::clone(&answer));
         Ok(Some(answer))
     }
+}
 
-    /// Evaluates a query over the cached rows. If that is not possible, it returns `uncached`,
-    /// which reads nothing until it is polled.
-    fn read<T: Send + 'static>(
-        &self,
-        query: Query,
-        output: Output,
-        open: fn(Bytes, Content) -> Option<T>,
-        uncached: Items<T>,
-    ) -> Items<T> {
+impl Source for ReadThroughCache {
+    forward!(|cache| &*cache.source => map, write);
+
+    fn confirm(&self, _: Level) -> source::CompletionFuture<'_> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Evaluates a query over the cached rows, if that is possible.
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
+        let output =
+            pushdown.grid_by_series(&query).map_or_else(|| query.output(), Output::Windows);
+
+        // This reads nothing until it is polled.
+        let uncached = self.source.read(query.clone(), pushdown.by_series(&query));
         let Range { start: from, end: to } = self.times;
         if query.from < from || query.to > to {
             return uncached;
@@ -156,31 +162,9 @@ impl ReadThroughCache {
             let query = Query { condition: None, tags: Vec::new(), ..query };
             let series = all.iter().map(|(key, rows)| (key, || rows.slice(query.from, query.to)));
             let answers = evaluate(&query, output, series)?;
-            let items = answers.into_iter().filter_map(move |(key, content)| open(key, content));
-            Ok::<_, Error>(stream::iter(items.map(Ok)).boxed())
+            Ok::<_, Error>(stream::iter(answers.into_iter().map(item_of).map(Ok)).boxed())
         };
         started.try_flatten_stream().boxed()
-    }
-}
-
-impl Source for ReadThroughCache {
-    forward!(|cache| &*cache.source => map, write);
-
-    fn confirm(&self, _: Level) -> source::CompletionFuture<'_> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        self.read(query.clone(), query.output(), rows_of, self.source.rows(query))
-    }
-
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        self.read(
-            query.clone(),
-            Output::Windows(grid.clone()),
-            windows_of,
-            self.source.windows(query, grid),
-        )
     }
 
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {

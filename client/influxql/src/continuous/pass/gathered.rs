@@ -13,12 +13,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{
-    Batch, Level,
-    read::{Rows, SeriesWindows},
-};
+use quorate_client::{Batch, Level};
 use quorate_memory::MutexExt;
-use quorate_protocol::select::{Grid, Listed};
+use quorate_protocol::select::Listed;
 
 use super::{
     ComputePass, Executor, ReadThroughCache,
@@ -152,7 +149,7 @@ impl BufferingRunSource {
 }
 
 impl Source for BufferingRunSource {
-    forward!(|wrapper| &wrapper.cache => map, confirm, rows, windows, list, within, listing_after);
+    forward!(|wrapper| &wrapper.cache => map, confirm, read, list, within, listing_after);
     forward!(|wrapper| &wrapper.run_source => look_back_floor, copies, skip_failed);
 
     fn write<'a>(

@@ -14,20 +14,17 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
-use quorate_client::{
-    Batch, Level, Query,
-    read::{Rows, SeriesWindows},
-};
+use quorate_client::{Batch, Level, Query, read::Reduced};
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     hash::series_hash,
-    select::{Condition, Grid, Listed},
+    select::{Condition, Listed},
 };
 
 use crate::{
     continuous::stride::FEW_POINTS,
     error::Error,
-    source::{self, Items, Source, forward},
+    source::{self, Items, Pushdown, Source, forward},
 };
 
 /// For the limit on points, large rows count as one point for every this many bytes.
@@ -57,18 +54,8 @@ impl TimestampProbe {
         Arc::new(Self { source, ..self.clone() })
     }
 
-    /// Returns a stream that records the query's points when it is polled, and yields no items.
-    fn record_points<T: Send + 'static>(&self, query: Query) -> Items<T> {
-        let probe = self.clone();
-        let read = async move {
-            probe.read(query).await?;
-            Ok::<_, Error>(stream::empty::<Result<T, Error>>())
-        };
-        read.try_flatten_stream().boxed()
-    }
-
     /// Records the query's points. Fails once the probe has seen more than `FEW_POINTS`.
-    async fn read(&self, mut query: Query) -> Result<(), Error> {
+    async fn record(&self, mut query: Query) -> Result<(), Error> {
         let remaining = FEW_POINTS.saturating_sub(self.weight.load(Relaxed));
         let mut items = self.source.rows(Query {
             condition: query.condition.take().and_then(on_tags),
@@ -109,12 +96,14 @@ fn on_tags(condition: Condition) -> Option<Condition> {
 impl Source for TimestampProbe {
     forward!(|probe| &*probe.source => map, confirm, list);
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        self.record_points(query)
-    }
-
-    fn windows(&self, query: Query, _: Grid) -> Items<SeriesWindows> {
-        self.record_points(query)
+    /// Returns a stream that records the query's points when it is polled, and yields no items.
+    fn read(&self, query: Query, _: Pushdown) -> Items<(Bytes, Reduced)> {
+        let probe = self.clone();
+        let recorded = async move {
+            probe.record(query).await?;
+            Ok::<_, Error>(stream::empty())
+        };
+        recorded.try_flatten_stream().boxed()
     }
 
     fn within(&self, query: &Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)> {

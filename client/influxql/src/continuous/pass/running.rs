@@ -13,17 +13,12 @@ use futures_util::future::BoxFuture;
 use quorate_client::{
     Batch, Client, Level, WriteOptions,
     error::{Code, RowId},
-    read::{Reduced, Rows, SeriesWindows},
     write::TypeConflict,
 };
 use quorate_memory::MutexExt;
 use quorate_protocol::{
-    batch::MeasurementBuilder,
-    hlc::MAX_CLOCK_SKEW_NS,
-    id::Version,
-    map::ClusterMap,
-    point::key::SeriesName,
-    select::{Grid, Grouping, Listed},
+    batch::MeasurementBuilder, hlc::MAX_CLOCK_SKEW_NS, id::Version, map::ClusterMap,
+    point::key::SeriesName, select::Listed,
 };
 
 use super::{ComputePass, Executor};
@@ -335,7 +330,7 @@ impl ContinuousRunSource {
 }
 
 impl Source for ContinuousRunSource {
-    forward!(|running| running.client() => map, confirm, rows, windows, groups, list, within, listing_after);
+    forward!(|running| running.client() => map, confirm, read, list, within, listing_after);
 
     fn write<'a>(
         &'a self,

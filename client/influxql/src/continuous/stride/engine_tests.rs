@@ -5,14 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use quorate_client::{
-    Batch, Level, Point,
-    read::{Rows, SeriesWindows},
-};
-use quorate_protocol::{
-    hash::series_hash,
-    select::{Grid, Listed},
-};
+use quorate_client::{Batch, Level, Point, read::Reduced};
+use quorate_protocol::{hash::series_hash, select::Listed};
 
 use super::*;
 use crate::{
@@ -22,7 +16,7 @@ use crate::{
         Query,
         pass::{ReadThroughCache, TimestampProbe},
     },
-    source::{self, Items, Source, forward},
+    source::{self, Items, Pushdown, Source, forward},
 };
 
 const HOUR: i64 = 3_600_000_000_000;
@@ -139,7 +133,12 @@ async fn results(source: Arc<dyn Source>, statement: Statement) -> Results {
 struct Indexed(Memory);
 
 impl Source for Indexed {
-    forward!(|wrapper| &wrapper.0 => map, confirm, rows, windows, write);
+    forward!(|wrapper| &wrapper.0 => map, confirm, write);
+
+    fn read(&self, query: quorate_client::Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
+        let pushdown = pushdown.by_series(&query);
+        self.0.read(query, pushdown)
+    }
 
     fn list(&self, mut query: quorate_client::Query, listed: Listed) -> Items<Bytes> {
         let map = self.0.map();
@@ -231,7 +230,7 @@ async fn a_series_that_goes_on_writing_takes_few_runs() {
 struct Floored(Memory, Option<i64>);
 
 impl Source for Floored {
-    forward!(|wrapper| &wrapper.0 => map, confirm, rows, windows, list, write);
+    forward!(|wrapper| &wrapper.0 => map, confirm, read, list, write);
 
     fn look_back_floor(&self) -> Option<i64> {
         self.1

@@ -12,10 +12,10 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
 use quorate_client::{
     Query,
-    read::{Grid, Grouping, Listed, Reduced, Rows, SeriesWindows},
+    read::{Listed, Reduced, SeriesWindows},
 };
 
-use crate::source::{self, Items, Source, forward};
+use crate::source::{self, Items, Pushdown, Source, forward};
 
 #[derive(Default)]
 pub(super) struct RequestTally {
@@ -72,16 +72,8 @@ impl TallyingSource {
 impl Source for TallyingSource {
     forward!(|wrapper| &*wrapper.source => map, confirm, write);
 
-    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        self.count(self.source.rows(query), |(_, rows)| (rows.len(), rows.approximate_bytes()))
-    }
-
-    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
-        self.count(self.source.windows(query, grid), size_of_windows)
-    }
-
-    fn groups(&self, query: Query, grouping: Grouping) -> Items<(Bytes, Reduced)> {
-        self.count(self.source.groups(query, grouping), |(_, item)| match item {
+    fn read(&self, query: Query, pushdown: Pushdown) -> Items<(Bytes, Reduced)> {
+        self.count(self.source.read(query, pushdown), |(_, item)| match item {
             Reduced::Groups(table) => (table.starts().len(), table.bytes()),
             Reduced::Windows(series) => size_of_windows(series),
             Reduced::Rows(_, rows) => (rows.len(), rows.approximate_bytes()),

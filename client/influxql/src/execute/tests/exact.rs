@@ -41,7 +41,7 @@ async fn ask(memory: &Memory, text: &str) -> Result<Vec<String>, String> {
 /// Every value of a policy, with its series, field and time.
 async fn content(memory: &Memory, policy: &str) -> Vec<String> {
     let query = Query { policy: Some(policy.to_owned()), ..Query::all("db") };
-    let pieces: Vec<_> = memory.rows(query).try_collect().await.unwrap();
+    let pieces: Vec<_> = <dyn Source>::rows(memory, query).try_collect().await.unwrap();
     pieces
         .iter()
         .map(|(key, rows)| format!("{key:?} {:?} {:?}", rows.times, rows.columns))

@@ -21,7 +21,7 @@ struct Meter {
 }
 
 impl Source for Meter {
-    forward!(|meter| &meter.memory => confirm, rows, windows, groups, list, write);
+    forward!(|meter| &meter.memory => confirm, read, list, write);
 
     fn map(&self) -> Arc<ClusterMap> {
         let mut map = self.memory.map();
