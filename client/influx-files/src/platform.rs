@@ -80,15 +80,16 @@ pub(crate) fn is_open_for_writing(_path: &Path) -> Option<bool> {
     None
 }
 
-/// Whether two paths have led to one file.
+/// Whether two paths lead to one file.
 #[cfg(unix)]
-pub(crate) fn is_same_file(left: &Metadata, right: &Metadata) -> bool {
+pub(crate) fn is_same_file(left: &Path, right: &Path) -> bool {
     use std::os::unix::fs::MetadataExt;
 
-    left.dev() == right.dev() && left.ino() == right.ino()
+    let file_id = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+    file_id(left).is_some_and(|found| Some(found) == file_id(right))
 }
 
 #[cfg(not(unix))]
-pub(crate) fn is_same_file(_left: &Metadata, _right: &Metadata) -> bool {
+pub(crate) fn is_same_file(_left: &Path, _right: &Path) -> bool {
     false
 }

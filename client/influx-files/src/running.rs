@@ -64,21 +64,14 @@ pub(crate) fn search_processes(directories: &Directories) -> Option<PathBuf> {
             // The link's own mode tells how the file was opened.
             let is_writable =
                 fs::symlink_metadata(&descriptor).is_ok_and(|link| !link.permissions().readonly());
-            if is_writable && is_same_file(&descriptor, &target) {
+            // A process in another container may mean another file by the same path.
+            if is_writable && platform::is_same_file(&descriptor, &target) {
                 return Some(target);
             }
         }
     }
 
     None
-}
-
-/// A process in another container may mean another file by the same path.
-fn is_same_file(left: &Path, right: &Path) -> bool {
-    match (fs::metadata(left), fs::metadata(right)) {
-        (Ok(left), Ok(right)) => platform::is_same_file(&left, &right),
-        _ => false,
-    }
 }
 
 fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {

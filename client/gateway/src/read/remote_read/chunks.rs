@@ -11,6 +11,7 @@
 
 use prost::Message;
 use quorate_influxql::{Budget, Error};
+use quorate_protocol::batch::codec::zigzag;
 
 use super::{
     buffer::{ResponseBuffer, first_field, varint},
@@ -77,7 +78,7 @@ fn chunk(samples: &[PromSample]) -> Option<PromChunk> {
     encoder.bytes.reserve(USUAL_SAMPLE_BYTES * (samples.len() + 2));
     encoder.write_bits(samples.len() as u64, 16);
     // The first time is zigzag-encoded.
-    encoder.put_varint(((first.time << 1) ^ (first.time >> 63)).cast_unsigned());
+    encoder.put_varint(zigzag(first.time));
     encoder.write_bits(first.bits, 64);
 
     let mut previous = first;

@@ -8,6 +8,7 @@
 use std::fmt;
 
 use quorate_client::Bytes;
+use quorate_protocol::batch::codec::{put_varint, zigzag};
 use serde::de::{
     DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
@@ -105,16 +106,8 @@ impl ProtobufTranscoder<'_> {
             self.body.share.shrink_to(0);
         }
 
-        self.varint(u64::from(number << 3 | u32::from(wire_type)));
+        put_varint(&mut self.bytes, u64::from(number << 3 | u32::from(wire_type)));
         Ok(())
-    }
-
-    fn varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.bytes.push(value as u8 | 0x80);
-            value >>= 7;
-        }
-        self.bytes.push(value as u8);
     }
 
     /// Fills in the length prefix that precedes the content written from `start` on.
@@ -209,11 +202,11 @@ impl FieldValueVisitor<'_, '_> {
             }
             (OtlpFieldType::Varint | OtlpFieldType::Enum(_), Some(integer)) => {
                 self.to.key(number, 0, 10)?;
-                self.to.varint(integer);
+                put_varint(&mut self.to.bytes, integer);
             }
             (OtlpFieldType::Signed, Some(integer)) => {
                 self.to.key(number, 0, 10)?;
-                self.to.varint((integer << 1) ^ (integer.cast_signed() >> 63).cast_unsigned());
+                put_varint(&mut self.to.bytes, zigzag(integer.cast_signed()));
             }
             _ => return Err(E::invalid_type(Unexpected::Float(float), &self)),
         }
@@ -264,7 +257,7 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_, '_> {
     fn visit_str<E: Error>(self, value: &str) -> Result<(), E> {
         if let OtlpFieldType::Text = self.field.kind {
             self.to.key(self.field.number, 2, LENGTH_BYTES + value.len())?;
-            self.to.varint(value.len() as u64);
+            put_varint(&mut self.to.bytes, value.len() as u64);
             self.to.bytes.extend(value.as_bytes());
             return Ok(());
         }
