@@ -111,7 +111,7 @@ pub struct NodeConfig {
     /// time that storing took. Default 100. More delays those writes less, but the node lags for
     /// longer.
     pub hint_pause_percent: u32,
-    /// Bytes per second at which the files of finished shards leave or enter this node while
+    /// Bytes per second at which the files of compacted shards leave or enter this node while
     /// clients write to it, for moves, backups and restores together. Default 50 MB; 0 for no
     /// limit. More ends those sooner, and delays writes more.
     pub transfer_bytes_per_s: u64,

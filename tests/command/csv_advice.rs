@@ -50,7 +50,7 @@ const CASES: [(&str, &str, &[&str]); 27] = [
         "--repeated-hour order",
     ]),
     ("", "time,site,\"room, no\",v\n1,a,x,1\n1,a,y,2\n1,b,x,3", &["--tags \"room, no,site\""]),
-    ("", ",time,v\n0,1,5", &["--columns \"\"=ignore"]),
+    ("", ",time,v\n0,1,5", &["--columns \"=ignore\""]),
     ("", "time,note,v\n1,\"5 inch,1\n2,pipe 5\",2", &["--multiline"]),
     ("", "\"Plot\"\n\"#\",time,v\n1,2024-01-01T00:00Z,MM\n2,2024-01-02T00:00Z,1", &[
         "--columns v=string", "--missing MM",

@@ -32,8 +32,8 @@ pub struct GatewayConfig {
     pub open: bool,
     /// Whether the gateway keeps accepting the tokens and passwords that it knows while it reaches
     /// no majority of the nodes. Default false: it answers 503 until a majority has confirmed them
-    /// after its start, and again after 60 s without a confirmation. With true, a revoked login
-    /// works for as long as the gateway is cut off.
+    /// after its start, and again after 60 s without a confirmation. With true, a revoked token
+    /// or password works for as long as the gateway is cut off.
     pub trust_unconfirmed_logins: bool,
     /// Host names under which programs and browsers without a token may reach the gateway, beside
     /// `localhost` and loopback addresses. None by default. Other names are refused because a web
@@ -144,7 +144,7 @@ pub struct GatewayConfig {
     pub max_unpacked_bytes: u32,
     /// Bytes of all requests together: their bodies, decompressed, and the batches that are built
     /// from them. Default: derived from `memory`. Beyond it requests are answered 503, and a
-    /// request that alone needs more gets 413. The texts of queries take at most half of it.
+    /// request that alone needs more gets 413. Query strings take at most half of it.
     pub buffer_bytes: u32,
     /// Bytes of writes that are on their way to the nodes. Default: derived from `memory`. When
     /// they are used up, requests wait for capacity until `timeout_ms`. A higher value bridges

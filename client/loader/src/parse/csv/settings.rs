@@ -169,6 +169,11 @@ impl CsvSettings {
 
 /// The option that declares a column, for a message.
 pub(super) fn declare(column: &str, kind: &str) -> String {
+    // zsh takes `=word` for the path of a program, even after a pair of empty quotes.
+    if column.is_empty() {
+        return shell::option("--columns", &format!("={kind}"));
+    }
+
     shell::option("--columns", column) + "=" + kind
 }
 
