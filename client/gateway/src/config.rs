@@ -144,7 +144,7 @@ pub struct GatewayConfig {
     pub max_unpacked_bytes: u32,
     /// Bytes of all requests together: their bodies, decompressed, and the batches that are built
     /// from them. Default: derived from `memory`. Beyond it requests are answered 503, and a
-    /// request that alone needs more gets 413. Query strings take at most half of it.
+    /// request that alone needs more gets 413. The text of queries takes at most half of it.
     pub buffer_bytes: u32,
     /// Bytes of writes that are on their way to the nodes. Default: derived from `memory`. When
     /// they are used up, requests wait for capacity until `timeout_ms`. A higher value bridges

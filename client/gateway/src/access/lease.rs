@@ -5,8 +5,8 @@
 //!
 //! - A lease counts from the moment at which its confirmation began. So nobody is admitted later
 //!   than [`LEASE`] after the revocation of their login, or at all after the next start.
-//! - A lease ends by the monotonic clock or by the wall clock, whichever is first. The former stands
-//!   still while the machine is suspended, and the latter can be set back.
+//! - A lease ends by the monotonic clock or by the wall clock, whichever is first. The former
+//!   stands still while the machine is suspended, and the latter can be set back.
 //! - A task renews the lease long before its end, so a request normally only reads the clock.
 //! - A renewal needs no leader unless a change is under way, and it outlasts an election.
 
