@@ -196,7 +196,7 @@ impl NodeArgs {
 
 pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
     if !args.serving.print_config {
-        crate::host::moved::check_arguments(&std::env::args_os().skip(1).collect::<Vec<_>>())?;
+        crate::host::moved::check_arguments(&std::env::args_os().collect::<Vec<_>>())?;
     }
     // From here on SIGHUP does not end the process. It is handled once the node serves.
     let hangups = signal(SignalKind::hangup());

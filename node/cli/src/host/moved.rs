@@ -327,7 +327,8 @@ fn rewrite(file: &Path, old: &str, new: &str) -> Result<bool, Fail> {
 
 /// Refuses the arguments that the script `run` of 0.1.6 or earlier gives to the program. They name
 /// the origin's files also in a copy, which would then start its original.
-pub(crate) fn check_arguments(arguments: &[OsString]) -> Result<(), Fail> {
+pub(crate) fn check_arguments(command_line: &[OsString]) -> Result<(), Fail> {
+    let [program, arguments @ ..] = command_line else { return Ok(()) };
     let Some((dir, flags)) = script::released_line(arguments) else { return Ok(()) };
     let host = HostDirectory::at(Some(dir.to_owned()))?;
 
@@ -337,6 +338,8 @@ pub(crate) fn check_arguments(arguments: &[OsString]) -> Result<(), Fail> {
         return Ok(());
     }
 
+    // Such a script names the program by its path, which need not be in `PATH`.
+    let program = script::quoted(Path::new(program));
     let certs = script::quoted(&host.certs());
     let config = script::quoted(&host.config());
     let flags: String =
@@ -347,7 +350,7 @@ pub(crate) fn check_arguments(arguments: &[OsString]) -> Result<(), Fail> {
          copied or moved, so it is unclear which node is meant"
     ))
     .help(format!(
-        "start the node of {dir} with 'quorate node --certs {certs} --config {config}{flags}', \
+        "start the node of {dir} with '{program} node --certs {certs} --config {config}{flags}', \
          which also corrects its script"
     ))
     .help("for a directory that was copied or moved, give its new path in both flags"))

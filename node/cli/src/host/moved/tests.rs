@@ -74,7 +74,7 @@ fn paths_after_start(root: &TempDir, name: &str) -> Result<Vec<String>, Fail> {
 fn the_arguments_of_a_script_of_0_1_6_are_refused_unless_no_script_can_have_given_them() {
     let check = |root: &TempDir, name: &str, flags: [&str; 2]| {
         let host = host(root, name);
-        let mut arguments = vec![OsString::from("node")];
+        let mut arguments = vec![OsString::from("/opt/quorate"), "node".into()];
         for flag in flags {
             let path = if flag == "--config" { host.config() } else { host.certs() };
             arguments.extend([flag.into(), path.into_os_string()]);
@@ -98,7 +98,8 @@ fn the_arguments_of_a_script_of_0_1_6_are_refused_unless_no_script_can_have_give
     let Err(Fail::Failed(why)) = check(&root, "a", released) else { panic!("it starts") };
     let dir = root.path().join("a");
     let dir = dir.display();
-    let advice = format!("'quorate node --certs {dir}/certs --config {dir}/node.toml --bootstrap'");
+    let advice =
+        format!("'/opt/quorate node --certs {dir}/certs --config {dir}/node.toml --bootstrap'");
     assert!(why.to_string().contains(&advice), "{why}");
 }
 
