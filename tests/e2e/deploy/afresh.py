@@ -152,7 +152,7 @@ class Afresh(unittest.TestCase):
         stop(host)
         host.run("cp -a quorate present")
         (host.dir / "run").write_text(RELEASED_RUN.format(host.dir))
-        host.run("for copy in old repeated deleted before; do cp -a quorate $copy; done")
+        host.run("for copy in old repeated deleted before untouched; do cp -a quorate $copy; done")
         host.run("quorate reset --dir deleted --yes --accept-loss; test ! -e deleted")
         for start in ["old/run", "quorate/run"]:
             host.refuses(start, "it is unclear which node is meant")
@@ -181,7 +181,7 @@ class Afresh(unittest.TestCase):
         host.kill()
 
         host.run("mv quorate moved")
-        host.refuses("before/run", "give its new path in both flags")
+        host.refuses("untouched/run", "give its new path in both flags")
         host.start(["moved/run"])
         wait_until("the moved node", lambda: "v=1" in host.attempt("quorate export d", QUORATE_DIR="moved").stdout)
         self.assertFalse(host.dir.exists())

@@ -82,13 +82,16 @@ class Units(unittest.TestCase):
         n2.run("systemctl reload quorate; systemctl stop quorate")
         self.assertEqual(n2.run("systemctl show quorate --property Result --value"), "success\n")
 
-    def test_a_unit_starts_the_copy_that_it_names(self) -> None:
+    def test_a_unit_of_a_copy_never_starts_the_original(self) -> None:
         host = SystemdHost(self, "n1")
         install(host)
         host.run("systemd-run --unit first --remain-after-exit --service-type oneshot quorate init --advertise 127.0.0.1 --dir /root/db")
         host.run("systemctl stop first")
         host.file("db/run").write_text(RELEASED_RUN.format("/root/db"))
-        host.run("cp -a db before; cp -a db 'a copy'; systemd-run '/root/a copy/run'")
+        host.run("cp -a db before; cp -a db 'a copy'")
+        host.run("systemd-run --unit copy '/root/a copy/run'")
+        wait_until("the refusal", lambda: "give its new path in both flags" in host.run("journalctl --unit copy"))
+        host.run("systemd-run /usr/local/bin/quorate node --certs '/root/a copy/certs' --config '/root/a copy/node.toml'")
         wait_until("the copy", lambda: host.succeeds("quorate db create d", QUORATE_DIR="a copy"))
         host.run("diff -r before db")
 
