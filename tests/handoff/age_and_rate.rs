@@ -337,7 +337,11 @@ fn an_unknown_or_wrong_setting_is_refused_by_name() {
             let ended = cluster.run(&args).await;
             assert_eq!(ended.code, Some(2), "{}", ended.stderr);
             assert!(ended.stderr.contains(word), "{}", ended.stderr);
-            assert_eq!(ended.stderr.trim_end().lines().count(), 1, "{}", ended.stderr);
+
+            let facts = ended.stderr.lines().filter(|line| !line.starts_with("  help: "));
+            assert_eq!(facts.count(), 1, "{}", ended.stderr);
+            let advises_deleting = ended.stderr.contains("delete the setting");
+            assert_eq!(advises_deleting, word == "max_byte", "{}", ended.stderr);
         }
     });
 }
