@@ -3,6 +3,9 @@
 //! Invariant: a number is never reused and never changes its class. No decision depends on the text
 //! of a message. Every error of the client and the node maps to a [`Code`].
 
+#[doc(hidden)]
+pub mod reaction;
+
 use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
