@@ -106,7 +106,8 @@ impl Client {
     ///
     /// Returns true only if nothing was given up:
     ///
-    /// - Every copy was stored, hinted or marked for repair.
+    /// - Every copy was stored, hinted, marked for repair, or refused for good. The copies of a
+    ///   failed write count only if a node is known to keep that write.
     /// - No point of a writer failed during this call.
     /// - No point failed earlier after its [`Pending`](crate::writer::Pending) was dropped.
     /// - The client's runtime has not stopped before this call.

@@ -1,8 +1,7 @@
 //! Tells writes and reads which nodes are live.
 //!
 //! Invariants: nothing here dials. Calls wait for the first dial of a node
-//! ([`ClientCore::first_dials`]), so that a node which was never tried does not count as down. A
-//! node that has failed recently counts as down if other nodes suffice, and as live if they do not.
+//! ([`ClientCore::first_dials`]), so that a node which was never tried does not count as down.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -62,31 +61,10 @@ impl ClientCore {
         let _ = timeout_at(deadline, up).await;
     }
 
-    /// Asks each owner's circuit breaker for permission to send a part; `None` means that the owner
-    /// counts as down. If the breakers admit too few owners for `level`, other connected owners get
-    /// permission anyway.
-    pub(crate) fn breaker_passes(&self, owners: &[NodeId], level: Level) -> Vec<Option<Pass>> {
-        let up = |node: &NodeId| self.pool.peer(*node).filter(|peer| peer.connection().is_some());
-        let peers: Vec<Option<PeerHandle>> = owners.iter().map(up).collect();
-        let mut passes: Vec<Option<Pass>> =
-            peers.iter().map(|peer| peer.as_ref()?.admit()).collect();
-        let needed = match level {
-            // No owner is needed, because a healthy node can keep a hint.
-            Level::Any if self.live().iter().any(|node| self.rank(*node) == HealthRank::Well) => 0,
-            Level::Any => 1,
-            level => level.required(owners.len()),
-        };
-        let mut missing = needed.saturating_sub(passes.iter().flatten().count());
-        for (pass, peer) in passes.iter_mut().zip(&peers) {
-            if missing > 0
-                && pass.is_none()
-                && let Some(peer) = peer
-            {
-                *pass = Some(peer.insist());
-                missing -= 1;
-            }
-        }
-        passes
+    /// Asks a node's circuit breaker for permission to send a part. Returns `None` if the breaker
+    /// holds the part back, or the node has no connection.
+    pub(crate) fn breaker_pass(&self, node: NodeId) -> Option<Pass> {
+        self.pool.peer(node).filter(|peer| peer.connection().is_some())?.admit()
     }
 
     pub(crate) fn connection(&self, node: NodeId) -> Option<Arc<Connection>> {

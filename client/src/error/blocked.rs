@@ -45,7 +45,7 @@ impl Explanation {
 }
 
 /// Whether rows that have failed in this way may be stored if they are sent again.
-pub(super) fn may_be_stored(code: Code, blocked: Option<Blocked>) -> bool {
+pub(super) fn is_retryable(code: Code, blocked: Option<Blocked>) -> bool {
     // These codes are permanent for the shard, but another attempt routes the rows with a newer
     // map.
     let has_moved = matches!(code, Code::ShardGone | Code::OutOfGroup);

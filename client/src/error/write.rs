@@ -14,7 +14,7 @@ use quorate_protocol::{
 
 use super::{
     advice::{self, Advice, distinct},
-    blocked::{Blocked, may_be_stored, write_facts},
+    blocked::{Blocked, is_retryable, write_facts},
     explanation::{Explanation, write_advice},
 };
 use crate::{
@@ -202,7 +202,7 @@ impl WriteError {
     #[must_use]
     pub fn retryable(&self) -> bool {
         self.blocked().is_none()
-            && self.failed.iter().any(|rows| may_be_stored(rows.code, rows.blocked))
+            && self.failed.iter().any(|rows| is_retryable(rows.code, rows.blocked))
     }
 
     /// What may remedy the failures that the message names. [`FailedRows::advice`] has the advice

@@ -8,7 +8,7 @@ use quorate_protocol::{code::Code, id::Version};
 
 use super::{
     advice::{self, Advice},
-    blocked::{Blocked, may_be_stored, write_facts},
+    blocked::{Blocked, is_retryable, write_facts},
     explanation::{Explanation, write_advice},
 };
 use crate::certainty::Certainty;
@@ -87,7 +87,7 @@ impl PushError {
     /// Whether pushing the point again may succeed.
     #[must_use]
     pub fn retryable(&self) -> bool {
-        may_be_stored(self.code, self.blocked)
+        is_retryable(self.code, self.blocked)
     }
 
     /// What may remedy the failure.

@@ -29,6 +29,7 @@ use super::{
     metadata::RowsAwaitingMetadata,
     outcomes::WriteOutcomes,
     part::WriteRequirements,
+    quorum::halfway,
     report::WriteTelemetry,
     retry::WriteRetries,
     route::{FieldRules, RoutedRows, RowSelection, route},
@@ -416,8 +417,7 @@ impl<'a> WriteCoordinator<'a> {
     /// The deadline for waits before sending: half of the remaining time. An unresponsive node then
     /// leaves enough time to write to the other nodes.
     pub(super) fn halfway_deadline(&self) -> Instant {
-        let now = Instant::now();
-        now + self.requirements.deadline.saturating_duration_since(now) / 2
+        halfway(Instant::now(), self.requirements.deadline)
     }
 
     fn route(

@@ -77,6 +77,10 @@ impl CoveredRowsCollector {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
     /// Takes the covered rows that nodes have reported so far for the encoded `part`. Returns
     /// `None` if there are none.
     pub(super) fn take(&mut self, part: &Bytes) -> Option<CoveredPart> {

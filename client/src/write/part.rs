@@ -11,12 +11,13 @@ mod requests;
 use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use quorate_protocol::{
     code::Code,
     consistency::Level,
     id::{BatchId, Epoch, MetaIndex, NodeId, ShardId, Version},
 };
-use quorate_transport::pool::Pass;
+use quorate_transport::{patience::stretch, pool::Pass};
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep_until},
@@ -28,7 +29,7 @@ use self::requests::OpenRequest;
 use super::{
     budget::BudgetReservation,
     covered::{CoveredPart, CoveredRowsCollector},
-    quorum::{Action, BACKGROUND_TIMEOUT, ClusterView, Event, Placement, Plan, QuorumWrite},
+    quorum::{Action, ClusterView, Event, Placement, Plan, QuorumWrite, halfway},
     refused::{RefusedPart, RefusedRowsCollector},
 };
 use crate::{
@@ -188,16 +189,17 @@ impl Attempt {
         let deadline = self.requirements.deadline;
         if self.part.is_repeated {
             // The client may never have connected to a new owner.
-            let halfway = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
-            Box::pin(self.core.first_dials(halfway)).await;
+            Box::pin(self.core.first_dials(halfway(Instant::now(), deadline))).await;
         }
 
         let mut write = self.begin();
+        self.progress.publish(write.progress());
+
         let mut timer = pin!(sleep_until(deadline));
         let mut release = pin!(self.backlog_entry.released());
         let mut is_released = false;
 
-        while self.carry_out(&mut write) {
+        while self.carry_out(&mut write).await {
             let timeout = write.poll_timeout();
             if let Some(timeout) = timeout.filter(|timeout| *timeout != timer.deadline()) {
                 timer.as_mut().reset(timeout);
@@ -214,47 +216,49 @@ impl Attempt {
                 }
                 () = &mut timer, if timeout.is_some() => Event::Timeout,
             };
-
-            // If the process was suspended, all connections have died. The write must not take the
-            // nodes for down before they were dialled again.
-            if !matches!(event, Event::Answered { copy: Some((_, Ok(_))), .. }) {
-                let limit = match self.caller {
-                    Some(_) => deadline,
-                    None => Instant::now() + BACKGROUND_TIMEOUT,
-                };
-                Box::pin(self.core.wait_for_redial(limit)).await;
-            }
-            write.handle(event, &*self.core, Instant::now());
+            self.handle(&mut write, event);
         }
     }
 
     fn begin(&mut self) -> QuorumWrite {
-        let OutgoingPart { batch, shard, epoch, meta_index, is_repeated, ref owners, .. } =
-            self.part;
+        let OutgoingPart {
+            batch, version, shard, epoch, meta_index, is_repeated, ref owners, ..
+        } = self.part;
         let WriteRequirements { level, hint_copies, deadline, .. } = self.requirements;
-        let plan =
-            Plan { batch, shard, epoch, meta_index, level, hint_copies, deadline, is_repeated };
+        let plan = Plan {
+            batch,
+            version,
+            shard,
+            epoch,
+            meta_index,
+            level,
+            hint_copies,
+            deadline,
+            is_repeated,
+        };
 
-        self.passes = self.core.breaker_passes(owners, level);
+        self.passes = owners.iter().map(|owner| self.core.breaker_pass(*owner)).collect();
         self.copy_spans = owners.iter().copied().map(copy_span).collect();
-        let is_admitted: Vec<bool> = self.passes.iter().map(Option::is_some).collect();
-        QuorumWrite::new(plan, owners, &is_admitted, &*self.core, Instant::now())
+        let is_admitted = self.passes.iter().map(Option::is_some).collect();
+        QuorumWrite::new(plan, owners, is_admitted, &*self.core, Instant::now())
     }
 
     /// Carries out the write's actions. Returns whether the write goes on.
-    fn carry_out(&mut self, write: &mut QuorumWrite) -> bool {
-        self.progress.publish(write.progress());
-
+    async fn carry_out(&mut self, write: &mut QuorumWrite) -> bool {
         while let Some(action) = write.poll_action() {
             match action {
                 Action::Send(request) => self.send(request),
-                Action::Mark { replica, holders } => self.mark(replica, holders),
+                Action::Mark { replica, holders, timeout } => self.mark(replica, holders, timeout),
                 Action::Insist { replica } => {
                     let peer = self.core.pool.peer(self.part.owners[replica]);
                     self.passes[replica] = peer.map(|peer| peer.insist());
                 }
                 Action::Record { replica, step } => self.record(replica, step),
-                Action::Failed { replica, failure } => {
+                Action::Failed { replica, failure, is_faulty } => {
+                    if let Some(pass) = self.passes[replica].take().filter(|_| is_faulty) {
+                        pass.failed();
+                    }
+
                     let detail = Step::detail(&self.explain(&failure).facts);
                     let code = failure.code;
                     let may_be_stored = failure.may_be_stored;
@@ -264,22 +268,34 @@ impl Attempt {
                     let detail = Step::detail(&self.explain(&failure).facts);
                     self.record(replica, Step::Refused { code: failure.code, detail });
                 }
-                Action::GaveUp { replica, is_loss } => {
-                    self.record(replica, Step::Abandoned);
-                    if is_loss {
-                        self.core.note_loss();
-                    }
+                Action::AwaitRedial(until) => {
+                    Box::pin(self.core.wait_for_redial(until)).await;
+                    self.handle(write, Event::Redialled);
                 }
-                Action::Reply { copies, miss } => self.reply(write, copies, miss),
+                Action::SettleVersion => self.handle(write, self.settle_version()),
+                Action::Reply { copies, miss, needs_version } => {
+                    self.reply(copies, miss, needs_version);
+                }
+                Action::Raise(version) => self.raise(version),
                 Action::Redirect(Placement { epoch, meta_index, owners }) => {
                     metrics::counter!("quorate_client_rerouted_total").increment(1);
                     self.part.recorder.add(|| Step::Rerouted { index: meta_index });
                     self.repeat(OutgoingPart { epoch, meta_index, owners, ..self.part.clone() });
                 }
-                Action::Finish => return false,
+                Action::Finish { is_loss } => {
+                    if is_loss {
+                        self.core.note_loss();
+                    }
+                    return false;
+                }
             }
         }
         true
+    }
+
+    fn handle(&self, write: &mut QuorumWrite, event: Event) {
+        write.handle(event, &*self.core, Instant::now());
+        self.progress.publish(write.progress());
     }
 
     /// Starts a new attempt, which answers the caller instead of this one.
@@ -300,15 +316,7 @@ impl Attempt {
                     self.backlog_entry.answered(owner);
                 }
             }
-            Step::Failed { code, may_be_stored, .. } => {
-                // An owner that has withdrawn may be back at any moment, so it opens no breaker.
-                let cannot_store = matches!(code, Code::Poisoned | Code::DiskFull | Code::Internal)
-                    || (code == Code::Io && may_be_stored);
-                if let Some(pass) = self.passes[replica].take().filter(|_| cannot_store) {
-                    pass.failed();
-                }
-                self.backlog_entry.stop_waiting(owner);
-            }
+            Step::Failed { .. } => self.backlog_entry.stop_waiting(owner),
             Step::LetGo => {
                 self.passes[replica] = None;
                 self.backlog_entry.stop_waiting(owner);
@@ -372,6 +380,17 @@ impl ClusterView for ClientCore {
 
     fn grace(&self) -> Duration {
         self.scaled_to_round_trip(self.config.transport.mute_after)
+    }
+
+    fn time_to_detect_death(&self, node: NodeId) -> Duration {
+        let Some(connection) = self.connection(node) else { return Duration::ZERO };
+        let usual = self.config.transport.mute_after;
+        let idle = self.config.transport.idle_timeout;
+        stretch(usual, connection.rtt()).min(idle.max(usual)) * 2
+    }
+
+    fn is_redialling(&self) -> bool {
+        self.pool.redialled().now_or_never().is_none()
     }
 
     /// The time begins again when the process resumes from a suspension.

@@ -38,11 +38,13 @@
 //!   part if another owner stores it. Other refusals end the copy at once. The refusal of a hint
 //!   counts as the refusal of its owner's copy.
 //! - An owner that is connected, but held back by its circuit breaker, is on *standby*. It gets a
-//!   hint, and is sent its copy too if the level turns out to depend on it.
+//!   hint, and is sent its copy too if the level turns out to depend on it. At the level `any`, so
+//!   is an owner that has withdrawn.
 //!
 //! Invariants, which `quorum/tests.rs` checks for every order of answers:
 //!
-//! - The caller is answered once. Success means that the level was reached.
+//! - The caller is answered once. Success means that the level was reached with the part's final
+//!   version. If enough nodes store the part in time, the write succeeds.
 //! - A definite failure means that no node has the part, or ever will. A part that every owner
 //!   refuses within a short grace fails definitely.
 //! - Nothing is sent if the level is known to be out of reach. Otherwise every copy ends in a state
@@ -60,9 +62,12 @@ mod tests;
 use std::{collections::VecDeque, mem, time::Duration};
 
 use quorate_protocol::{
-    code::{Class, Code},
+    code::{
+        Code,
+        reaction::{CopyAction, Reaction},
+    },
     consistency::{Copy, Level, Tracker, Verdict},
-    id::{MetaIndex, NodeId},
+    id::{MetaIndex, NodeId, Version},
 };
 use tokio::time::Instant;
 
@@ -77,7 +82,7 @@ use crate::{
 /// The shortest pause before a copy or a hint is offered again.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// The least time for a request that is not bound by the caller's deadline.
-pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(5);
+const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One attempt to store a part on the owners of its shard.
 #[derive(Clone, Debug)]
@@ -94,6 +99,13 @@ pub(super) struct QuorumWrite {
     /// of failing.
     standby_until: Instant,
     has_hinted_objectors: bool,
+    /// Whether a copy was given up that has no hint.
+    has_dropped_copy: bool,
+    /// At the level `any`, the nodes whose answers show that they can keep no hint. They count as
+    /// down, so that a sick node costs no more than a dead one.
+    failed_holders: Vec<NodeId>,
+    /// The event that waits for [`Event::Redialled`].
+    postponed: Option<Event>,
     reasons: Reasons,
     now: Instant,
     actions: VecDeque<Action>,
@@ -104,6 +116,8 @@ pub(super) struct QuorumWrite {
 enum Caller {
     /// The caller waits, at most until this time.
     Waiting(Instant),
+    /// The level is reached, and the write waits for [`Event::VersionSettled`].
+    Settling,
     /// The caller has its answer, and the remaining copies go on.
     Answered,
     /// The part has failed definitely, or another attempt has taken it over. No further hint or
@@ -131,7 +145,7 @@ impl QuorumWrite {
     pub(super) fn new(
         plan: Plan,
         owners: &[NodeId],
-        is_admitted: &[bool],
+        mut is_admitted: Vec<bool>,
         cluster: &dyn ClusterView,
         now: Instant,
     ) -> Self {
@@ -140,22 +154,25 @@ impl QuorumWrite {
             tracker: Tracker::new(plan.level, owners.len(), holders_needed(&plan, cluster)),
             caller: Caller::Waiting(plan.deadline),
             may_exist: plan.is_repeated,
-            standby_until: now + plan.deadline.saturating_duration_since(now) / 2,
+            standby_until: halfway(now, plan.deadline),
             has_hinted_objectors: false,
+            has_dropped_copy: false,
+            failed_holders: Vec::new(),
+            postponed: None,
             reasons: Reasons::default(),
             now,
             actions: VecDeque::new(),
             plan,
         };
 
-        let admitted = is_admitted.iter().filter(|is_admitted| **is_admitted).count();
+        let admitted = write.override_breakers(&mut is_admitted, cluster);
         let is_in_reach = match plan.level {
             _ if owners.is_empty() => false,
             Level::Any => admitted > 0 || !cluster.live().is_empty(),
             level => admitted >= level.required(owners.len()),
         };
         if is_in_reach {
-            write.send_first_requests(is_admitted, cluster);
+            write.send_first_requests(&is_admitted, cluster);
         } else {
             let cause = Cause::TooFewUp { down: owners.len() - admitted };
             write.reasons.last = Some(Failure::new(Code::Unavailable, cause));
@@ -173,12 +190,25 @@ impl QuorumWrite {
     /// Takes an event. Call [`Self::poll_action`] afterwards, until it returns `None`.
     pub(super) fn handle(&mut self, event: Event, cluster: &dyn ClusterView, now: Instant) {
         self.now = now;
-        match event {
+
+        // If the process was suspended, all connections have died. The write must not take the
+        // nodes for down before they were dialled again.
+        if event.may_show_outage() && cluster.is_redialling() {
+            let until = match self.caller {
+                Caller::Waiting(_) => self.plan.deadline,
+                Caller::Settling | Caller::Answered | Caller::Gone => now + BACKGROUND_TIMEOUT,
+            };
+            self.postponed = Some(event);
+            self.actions.push_back(Action::AwaitRedial(until));
+            return;
+        }
+
+        match self.postponed.take().unwrap_or(event) {
             Event::Answered { node, copy, hints } => {
                 let is_copy_missing = matches!(copy, Some((_, Err(_))));
                 let mut unplaced = Vec::new();
                 for (target, outcome) in hints {
-                    if !self.on_hint_answer(target, node, outcome, is_copy_missing, cluster) {
+                    if !self.on_hint_answer(target, node, outcome, is_copy_missing) {
                         unplaced.push(target);
                     }
                 }
@@ -191,9 +221,13 @@ impl QuorumWrite {
                     None => {}
                 }
             }
-            Event::Marked { replica, holder } => self.on_mark_answer(replica, holder),
+            Event::Marked { replica, holder } => self.on_mark_answer(replica, holder, cluster),
             Event::Released => self.on_release(cluster),
             Event::Timeout => self.on_timeout(cluster),
+            Event::VersionSettled { version, has_covered_rows } => {
+                self.on_version_settled(version, has_covered_rows);
+            }
+            Event::Redialled => {}
         }
         self.advance(cluster);
     }
@@ -209,14 +243,9 @@ impl QuorumWrite {
         let standby = self.has_standby().then_some(self.standby_until);
         let caller = match self.caller {
             Caller::Waiting(until) => Some(until),
-            Caller::Answered | Caller::Gone => None,
+            Caller::Settling | Caller::Answered | Caller::Gone => None,
         };
         pauses.chain(standby).chain(caller).min()
-    }
-
-    /// Places no more hints or marks, because another attempt has taken the part over.
-    pub(super) const fn hand_over(&mut self) {
-        self.caller = Caller::Gone;
     }
 
     /// The progress of each owner's copy.
@@ -228,15 +257,21 @@ impl QuorumWrite {
     /// no new hint spoils a failure that is definite.
     fn advance(&mut self, cluster: &dyn ClusterView) {
         loop {
-            self.review_standby();
+            self.review_holders(cluster);
+            self.review_standby(cluster);
             self.review_verdict(cluster);
+            if self.caller == Caller::Settling {
+                return;
+            }
             if !self.move_one_replica(cluster) && !self.settle_objections(cluster) {
                 break;
             }
         }
 
         if self.is_idle() {
-            self.actions.push_back(Action::Finish);
+            // If no node keeps the part, the write has failed, and its caller knows.
+            let is_loss = self.has_dropped_copy && (self.tracker.stored() > 0 || self.has_hints());
+            self.actions.push_back(Action::Finish { is_loss });
         }
     }
 
@@ -246,7 +281,12 @@ impl QuorumWrite {
         for index in 0..self.replicas.len() {
             let replica = &mut self.replicas[index];
             match &mut replica.state {
-                _ if replica.is_standby && is_decided => replica.is_standby = false,
+                state if replica.is_standby && is_decided => {
+                    replica.is_standby = false;
+                    if state.delivery().is_none() {
+                        self.tracker.copy(index, Copy::Refused);
+                    }
+                }
                 State::Hinting(round) if replica.open_hints == 0 => {
                     let round = mem::take(round);
                     self.place_hint(index, round, cluster);
@@ -264,7 +304,7 @@ impl QuorumWrite {
 
     fn on_timeout(&mut self, cluster: &dyn ClusterView) {
         if self.standby_until <= self.now {
-            self.ask_standby();
+            self.ask_standby(cluster);
         }
 
         if matches!(self.caller, Caller::Waiting(until) if until <= self.now) {
@@ -282,14 +322,14 @@ impl QuorumWrite {
 
     fn end_pause(&mut self, index: usize, cluster: &dyn ClusterView) {
         match self.replicas[index].state.clone() {
-            State::Busy { delivery, .. } => self.send_copy(index, delivery),
+            State::Busy { delivery, .. } => self.send_copy(index, delivery, cluster),
             State::Withdrawn { delivery, failure, .. } => {
                 self.record(index, Step::NotNow { code: failure.code, pause: failure.retry_after });
-                self.send_copy(index, delivery);
+                self.send_copy(index, delivery, cluster);
             }
             _ if self.caller != Caller::Gone && cluster.is_live(self.replicas[index].node) => {
                 self.replicas[index].withdrawn_pauses.reset();
-                self.send_copy(index, Delivery::after_hints(self.background_deadline()));
+                self.send_copy(index, Delivery::after_hints(self.background_deadline()), cluster);
             }
             _ => self.place_hint(index, HintRound::upcoming(), cluster),
         }
@@ -298,6 +338,27 @@ impl QuorumWrite {
 
 /// The copies.
 impl QuorumWrite {
+    /// Admits connected owners against their circuit breakers, as far as the level needs them.
+    /// Returns the number of admitted owners.
+    fn override_breakers(&mut self, is_admitted: &mut [bool], cluster: &dyn ClusterView) -> usize {
+        let mut admitted = is_admitted.iter().filter(|is_admitted| **is_admitted).count();
+        let is_well = |node: &NodeId| cluster.rank(*node) == HealthRank::Well;
+        let needed = match self.plan.level {
+            // No owner is needed, because a healthy node can keep a hint.
+            Level::Any if admitted == 0 && cluster.live().iter().any(is_well) => 0,
+            level => level.required(self.replicas.len()),
+        };
+
+        for (index, is_admitted) in is_admitted.iter_mut().enumerate() {
+            if admitted < needed && !*is_admitted && cluster.is_live(self.replicas[index].node) {
+                self.actions.push_back(Action::Insist { replica: index });
+                *is_admitted = true;
+                admitted += 1;
+            }
+        }
+        admitted
+    }
+
     /// Sends a copy to each admitted owner. The hints for the others travel with these copies, or
     /// go to other nodes if no owner is admitted: to the healthy ones, if there are enough.
     fn send_first_requests(&mut self, is_admitted: &[bool], cluster: &dyn ClusterView) {
@@ -327,8 +388,7 @@ impl QuorumWrite {
                 }
             }
 
-            // At the level `any`, an owner's hint serves as well as its copy.
-            replica.is_standby = self.plan.level != Level::Any && cluster.is_live(node);
+            replica.is_standby = cluster.is_live(node);
             if !replica.is_standby {
                 self.count_failure(target, Failure::new(Code::Unavailable, Cause::Down(node)));
             }
@@ -338,7 +398,7 @@ impl QuorumWrite {
         for (node, hints) in carriers {
             match self.replicas.iter().position(|replica| replica.node == node) {
                 Some(index) if is_admitted[index] => {
-                    self.send_copy(index, Delivery { hints, deadline, is_first: true });
+                    self.send_copy(index, Delivery { hints, deadline, is_first: true }, cluster);
                 }
                 _ if hints.is_empty() => {}
                 _ => self.send(node, None, &hints, deadline),
@@ -346,8 +406,13 @@ impl QuorumWrite {
         }
     }
 
-    fn send_copy(&mut self, index: usize, delivery: Delivery) {
-        self.send(self.replicas[index].node, Some(index), &delivery.hints, delivery.deadline);
+    fn send_copy(&mut self, index: usize, delivery: Delivery, cluster: &dyn ClusterView) {
+        // A dead owner needs a hint, and must not be mistaken for a slow one, which gets a repair
+        // mark. So wait until the transport can tell. The caller does not wait for that.
+        let node = self.replicas[index].node;
+        let deadline = delivery.deadline.max(self.now + cluster.time_to_detect_death(node));
+
+        self.send(node, Some(index), &delivery.hints, deadline);
         self.replicas[index].state = State::Sending(delivery);
     }
 
@@ -379,13 +444,18 @@ impl QuorumWrite {
         self.may_exist |= failure.may_be_stored;
 
         // A complaint about the route is final only once the client's own map agrees.
-        let is_final = match failure.code {
-            Code::NotOwner => self.has_left(index, cluster),
-            Code::StaleEpoch => {
+        let is_final = match failure.action() {
+            CopyAction::Retry | CopyAction::AwaitDisk | CopyAction::Hint => false,
+            CopyAction::RetryWhileOwner => self.has_left(index, cluster),
+            CopyAction::RetryInSameEpoch => {
                 let placement = cluster.placement(self.plan.shard);
                 placement.is_none_or(|placement| placement.epoch != self.plan.epoch)
             }
-            code => code.class() == Class::Never,
+            CopyAction::HintIfStored
+            | CopyAction::MarkIfStored
+            | CopyAction::RerouteOrMark
+            | CopyAction::Reroute
+            | CopyAction::End => true,
         };
         if is_final {
             return self.refuse(index, failure);
@@ -407,11 +477,29 @@ impl QuorumWrite {
             self.replicas[index].state = State::Busy { delivery, until };
             self.record(index, Step::NotNow { code: failure.code, pause: failure.retry_after });
         } else if until < deadline && failure.is_withdrawal() {
+            let has_hints_instead = self.plan.level == Level::Any
+                && !self.replicas[index].lacks_holder
+                && !self.hint_candidates(index, cluster).is_empty();
+            if has_hints_instead {
+                return self.put_on_standby(index, failure, cluster);
+            }
+
             let delivery = Delivery { hints: Vec::new(), deadline, is_first };
             self.replicas[index].state = State::Withdrawn { delivery, until, failure };
         } else {
             self.fall_back(index, failure, cluster);
         }
+    }
+
+    /// Leaves hints for an owner that has withdrawn, as for a dead one. The owner is asked again if
+    /// the hints do not reach the level.
+    fn put_on_standby(&mut self, index: usize, failure: Failure, cluster: &dyn ClusterView) {
+        self.replicas[index].is_standby = true;
+        self.standby_until = halfway(self.now, self.plan.deadline);
+
+        let code = failure.code;
+        self.note_failure(index, failure);
+        self.replace_copy(index, code, false, cluster);
     }
 
     /// Stops waiting for the owners that have not stored their copies. The level is reached.
@@ -429,7 +517,7 @@ impl QuorumWrite {
 
     /// Ends a delivery that has failed.
     fn fall_back(&mut self, index: usize, failure: Failure, cluster: &dyn ClusterView) {
-        let is_slow = failure.is_busy() || failure.code == Code::DeadlineExceeded;
+        let is_slow = failure.is_slow();
         let code = failure.code;
         self.count_failure(index, failure);
         self.replace_copy(index, code, is_slow, cluster);
@@ -437,13 +525,18 @@ impl QuorumWrite {
 
     fn count_failure(&mut self, index: usize, failure: Failure) {
         self.tracker.copy(index, if failure.may_be_stored { Copy::Lost } else { Copy::Refused });
+        self.note_failure(index, failure);
+    }
 
+    fn note_failure(&mut self, index: usize, failure: Failure) {
         // An owner that has withdrawn is retried until the part is decided, so its failure arrives
         // last. It must not hide why the other owners have refused.
         if !failure.is_withdrawal() || self.reasons.last.is_none() {
             self.reasons.last = Some(failure.clone());
         }
-        self.actions.push_back(Action::Failed { replica: index, failure });
+
+        let is_faulty = failure.opens_breaker();
+        self.actions.push_back(Action::Failed { replica: index, failure, is_faulty });
     }
 
     /// Leaves a repair mark for an owner that is slow, and a hint for one that is down.
@@ -467,15 +560,18 @@ impl QuorumWrite {
 
     /// Ends a copy that its owner has refused for good, or whose hint no node will take.
     fn refuse(&mut self, index: usize, failure: Failure) {
+        use CopyAction::{MarkIfStored, Reroute, RerouteOrMark, RetryInSameEpoch, RetryWhileOwner};
+
         let code = failure.code;
-        let is_objection = takes_hint(code) || matches!(code, Code::SeriesLimit | Code::OutOfGroup);
+        let action = failure.action();
+        let is_objection = takes_hint(code) || matches!(action, MarkIfStored | RerouteOrMark);
         let replica = &mut self.replicas[index];
         replica.state = if is_objection { State::Objecting(code) } else { State::Refused };
         replica.lacks_holder = true;
         self.tracker.copy(index, Copy::Refused);
 
-        let is_outdated = matches!(code, Code::StaleEpoch | Code::NotOwner);
-        let has_moved = is_outdated || matches!(code, Code::OutOfGroup | Code::ShardGone);
+        let is_outdated = matches!(action, RetryInSameEpoch | RetryWhileOwner);
+        let has_moved = is_outdated || matches!(action, RerouteOrMark | Reroute);
         self.reasons.are_owners_outdated |= is_outdated;
         if has_moved && failure.index > self.plan.meta_index {
             self.reasons.moved = self.reasons.moved.max(Some(failure.index));
@@ -488,12 +584,15 @@ impl QuorumWrite {
     }
 
     /// Acts on the owners on standby if the others can no longer reach the level.
-    fn review_standby(&mut self) {
+    fn review_standby(&mut self, cluster: &dyn ClusterView) {
         if !self.has_standby() {
             return;
         }
 
         let mut without_standby = self.tracker.clone();
+        if self.are_hints_exhausted() {
+            without_standby.no_more_hints();
+        }
         for index in (0..self.replicas.len()).filter(|index| self.replicas[*index].is_standby) {
             without_standby.copy(index, Copy::Refused);
         }
@@ -505,16 +604,16 @@ impl QuorumWrite {
         if self.replicas.iter().any(Replica::has_refused) {
             self.tracker = without_standby;
         } else {
-            self.ask_standby();
+            self.ask_standby(cluster);
         }
     }
 
-    fn ask_standby(&mut self) {
+    fn ask_standby(&mut self, cluster: &dyn ClusterView) {
         for index in 0..self.replicas.len() {
             let replica = &mut self.replicas[index];
             if mem::take(&mut replica.is_standby) && replica.state.delivery().is_none() {
                 self.actions.push_back(Action::Insist { replica: index });
-                self.send_copy(index, Delivery::after_hints(self.plan.deadline));
+                self.send_copy(index, Delivery::after_hints(self.plan.deadline), cluster);
             }
         }
     }
@@ -555,11 +654,14 @@ impl QuorumWrite {
             }
         }
 
-        if round.candidates.is_empty() && round.is_followed_at_once {
-            round = HintRound::among(self.hint_candidates(index, cluster));
-            if round.candidates.is_empty() && !self.replicas[index].hints.is_empty() {
+        if round.candidates.is_empty() {
+            let candidates = self.hint_candidates(index, cluster);
+            if candidates.is_empty() && !self.replicas[index].hints.is_empty() {
                 self.replicas[index].state = State::Hinted;
                 return;
+            }
+            if round.is_followed_at_once {
+                round = HintRound::among(candidates);
             }
         }
 
@@ -574,13 +676,16 @@ impl QuorumWrite {
     }
 
     /// The live nodes that may keep another hint for a replica. Healthy nodes come first, and among
-    /// equals the other owners do.
+    /// equals the other owners do. A failed holder is asked only while the replica has no hint.
     fn hint_candidates(&self, index: usize, cluster: &dyn ClusterView) -> Vec<NodeId> {
         let target = &self.replicas[index];
         let is_owner = |node: NodeId| self.replicas.iter().any(|replica| replica.node == node);
 
         let mut nodes = cluster.live();
         nodes.retain(|node| *node != target.node && !target.has_hint_on(*node));
+        if !target.hints.is_empty() {
+            nodes.retain(|node| !self.failed_holders.contains(node));
+        }
         nodes.sort_by_cached_key(|node| (cluster.rank(*node), !is_owner(*node), *node));
         nodes
     }
@@ -592,29 +697,36 @@ impl QuorumWrite {
         node: NodeId,
         outcome: HintOutcome,
         is_copy_missing: bool,
-        cluster: &dyn ClusterView,
     ) -> bool {
         self.replicas[index].open_hints -= 1;
+        if self.plan.level == Level::Any
+            && outcome.is_node_out()
+            && let Err(position) = self.failed_holders.binary_search(&node)
+        {
+            self.failed_holders.insert(position, node);
+        }
+
         match outcome {
             HintOutcome::Kept(sequence) => {
                 // A node that keeps hints for several owners counts once.
-                if !self.replicas.iter().any(|replica| replica.has_hint_on(node)) {
+                if !self.is_holder(node) {
                     self.tracker.hinted();
                 }
-                // A node that has fallen silent meanwhile can no longer be a holder.
-                self.tracker.hints_suffice(holders_needed(&self.plan, cluster));
 
                 self.may_exist = true;
                 self.replicas[index].hints.push((node, sequence));
                 self.record(index, Step::Hinted { holder: node, sequence });
             }
-            HintOutcome::Failed { may_be_stored } => {
+            HintOutcome::Failed { may_be_stored, .. } => {
                 self.may_exist |= may_be_stored;
                 return false;
             }
             // The node cannot keep a mark instead, as long as it lacks the part itself.
-            HintOutcome::NoSpace if is_copy_missing => return false,
-            HintOutcome::NoSpace | HintOutcome::Refused(..) => {}
+            HintOutcome::NoSpace(_) if is_copy_missing => return false,
+            HintOutcome::NoSpace(_)
+            | HintOutcome::GroupClosing
+            | HintOutcome::TooEarly(_)
+            | HintOutcome::Refused(..) => {}
         }
 
         if let State::Hinting(round) = &mut self.replicas[index].state {
@@ -638,13 +750,19 @@ impl QuorumWrite {
         self.replicas[index].state = if self.has_left(index, cluster) {
             State::Unneeded
         } else if cluster.is_closed() || cluster.is_overdue(self.plan.deadline, self.now) {
-            // If no owner has the part, the write has failed, and its caller knows.
-            let is_loss = self.tracker.stored() > 0;
-            self.actions.push_back(Action::GaveUp { replica: index, is_loss });
+            self.give_up(index, cluster);
             State::GivenUp
         } else {
             State::NoHolder { until: self.now + self.replicas[index].hint_pauses.step() }
         };
+    }
+
+    fn give_up(&mut self, index: usize, cluster: &dyn ClusterView) {
+        let replica = &self.replicas[index];
+        let placement = cluster.placement(self.plan.shard);
+        let is_owner = placement.is_some_and(|placement| placement.owners.contains(&replica.node));
+        self.has_dropped_copy |= is_owner && replica.hints.is_empty();
+        self.record(index, Step::Abandoned);
     }
 
     fn end_refused_hint(&mut self, index: usize, code: Code, map_index: MetaIndex) {
@@ -658,10 +776,14 @@ impl QuorumWrite {
 
     fn mark(&mut self, index: usize, holders: Vec<NodeId>, state: State) {
         self.replicas[index].state = state;
-        self.actions.push_back(Action::Mark { replica: index, holders });
+        self.actions.push_back(Action::Mark {
+            replica: index,
+            holders,
+            timeout: BACKGROUND_TIMEOUT,
+        });
     }
 
-    fn on_mark_answer(&mut self, index: usize, holder: Option<NodeId>) {
+    fn on_mark_answer(&mut self, index: usize, holder: Option<NodeId>, cluster: &dyn ClusterView) {
         let state = &mut self.replicas[index].state;
         match (&mut *state, holder) {
             (State::Marking(_), Some(holder)) => {
@@ -672,7 +794,7 @@ impl QuorumWrite {
             (State::MarkingObjection, Some(_)) => *state = State::Refused,
             (State::MarkingObjection, None) => {
                 *state = State::Refused;
-                self.actions.push_back(Action::GaveUp { replica: index, is_loss: false });
+                self.give_up(index, cluster);
             }
             // The owner was on standby, and has been sent its copy meanwhile.
             _ => {}
@@ -689,7 +811,7 @@ impl QuorumWrite {
 
         let holders = self.stored_on();
         let is_first_turn = !mem::replace(&mut self.has_hinted_objectors, true);
-        let may_hint = is_first_turn && self.tracker.verdict() == Verdict::Reached;
+        let may_hint = is_first_turn && self.verdict() == Verdict::Reached;
         for index in 0..self.replicas.len() {
             let State::Objecting(code) = self.replicas[index].state else { continue };
             if holders.is_empty() || self.caller == Caller::Gone {
@@ -708,14 +830,41 @@ impl QuorumWrite {
 
 /// The caller's answer.
 impl QuorumWrite {
-    fn review_verdict(&mut self, cluster: &dyn ClusterView) {
-        let Caller::Waiting(until) = self.caller else { return };
-        if self.replicas.iter().all(|replica| replica.lacks_holder) {
-            self.tracker.no_more_hints();
+    /// At the level `any`, tells the tracker if no further node will keep a hint.
+    fn review_holders(&mut self, cluster: &dyn ClusterView) {
+        if self.plan.level != Level::Any || self.tracker.verdict() != Verdict::Waiting {
+            return;
         }
 
-        match self.tracker.verdict() {
-            Verdict::Reached => self.reply(None),
+        // The holders suffice if no other node is up. A closed client cannot tell.
+        let has_other_candidate = |index: usize| {
+            !self.replicas[index].hints.is_empty()
+                && self.hint_candidates(index, cluster).iter().any(|node| !self.is_holder(*node))
+        };
+        let may_suffice = self.has_hints() && !cluster.is_closed();
+        if may_suffice && !(0..self.replicas.len()).any(has_other_candidate) {
+            self.tracker.hints_suffice(1);
+        }
+
+        // While an owner may still store its copy, a later round may place a hint too.
+        if self.are_hints_exhausted() && self.tracker.clone().no_more_hints() == Verdict::Impossible
+        {
+            self.tracker.no_more_hints();
+        }
+    }
+
+    /// Whether every owner's hint was offered in vain, and none is in flight.
+    fn are_hints_exhausted(&self) -> bool {
+        self.replicas.iter().all(|replica| replica.lacks_holder && replica.open_hints == 0)
+    }
+
+    fn review_verdict(&mut self, cluster: &dyn ClusterView) {
+        let Caller::Waiting(until) = self.caller else { return };
+        match self.verdict() {
+            Verdict::Reached => {
+                self.caller = Caller::Settling;
+                self.actions.push_back(Action::SettleVersion);
+            }
             _ if self.is_idle() => self.report_failure(self.certainty(), cluster),
             Verdict::Waiting if self.tracker.may_be_definite() => {}
             // The nodes that have not answered may no longer be owners, so do not wait for them.
@@ -734,6 +883,27 @@ impl QuorumWrite {
                     self.report_failure(certainty, cluster);
                 }
             }
+        }
+    }
+
+    /// The tracker's verdict is final. But an owner that has failed is sent its copy again if no
+    /// node takes its hint, and may store it while the caller waits for further refusals.
+    fn verdict(&self) -> Verdict {
+        if self.tracker.stored() >= self.plan.level.required(self.replicas.len()) {
+            Verdict::Reached
+        } else {
+            self.tracker.verdict()
+        }
+    }
+
+    /// Acknowledges the part, unless it needs a higher version to win over an earlier write. A row
+    /// that a deletion covers must not get that version, so the caller separates such rows first.
+    fn on_version_settled(&mut self, version: Version, has_covered_rows: bool) {
+        let needs_version = version > self.plan.version;
+        if needs_version && !has_covered_rows {
+            self.hand_over(Action::Raise(version));
+        } else {
+            self.reply(None, needs_version);
         }
     }
 
@@ -759,20 +929,21 @@ impl QuorumWrite {
         let failure = refusal.or_else(|| self.reasons.last.take());
         let failure = failure.unwrap_or(Failure::new(Code::Unavailable, Cause::Unknown));
         let lacks_hints = self.plan.level == Level::Any && failure.code == Code::Unavailable;
-        self.reply(Some(Miss {
+        let miss = Miss {
             failure,
             certainty,
             moved: self.reasons.moved.filter(|_| is_definite),
             are_queues_full: lacks_hints && self.reasons.has_met_full_queue,
-        }));
+        };
+        self.reply(Some(miss), false);
     }
 
-    fn reply(&mut self, miss: Option<Miss>) {
+    fn reply(&mut self, miss: Option<Miss>, needs_version: bool) {
         let is_definite = miss.as_ref().is_some_and(|miss| miss.certainty == Certainty::Definite);
         self.caller = if is_definite { Caller::Gone } else { Caller::Answered };
 
         let copies = self.replicas.iter().map(Replica::receipt).collect();
-        self.actions.push_back(Action::Reply { copies, miss });
+        self.actions.push_back(Action::Reply { copies, miss, needs_version });
     }
 
     /// Hands the part over to a new attempt if its shard has other owners now. Returns whether it
@@ -787,9 +958,14 @@ impl QuorumWrite {
             return false;
         };
 
-        self.hand_over();
-        self.actions.push_back(Action::Redirect(placement));
+        self.hand_over(Action::Redirect(placement));
         true
+    }
+
+    /// Begins another attempt, which takes the part over. This one places no more hints or marks.
+    fn hand_over(&mut self, attempt: Action) {
+        self.caller = Caller::Gone;
+        self.actions.push_back(attempt);
     }
 
     /// Whether no further answer can change the result. If all owners but one have refused the part
@@ -808,6 +984,14 @@ impl QuorumWrite {
 
     fn has_standby(&self) -> bool {
         self.replicas.iter().any(|replica| replica.is_standby)
+    }
+
+    fn has_hints(&self) -> bool {
+        self.replicas.iter().any(|replica| !replica.hints.is_empty())
+    }
+
+    fn is_holder(&self, node: NodeId) -> bool {
+        self.replicas.iter().any(|replica| replica.has_hint_on(node))
     }
 
     /// Whether the newest map no longer lists a replica's node as an owner.
@@ -831,8 +1015,13 @@ impl QuorumWrite {
     }
 }
 
-/// The number of nodes whose hints satisfy the level `any`: the configured number, or all live
-/// nodes if there are fewer.
+/// The end of a wait that must leave half of the time for something else.
+pub(super) fn halfway(now: Instant, deadline: Instant) -> Instant {
+    now + deadline.saturating_duration_since(now) / 2
+}
+
+/// The number of nodes whose hints satisfy the level `any` when the write begins: the configured
+/// number, or all live nodes if there are fewer.
 fn holders_needed(plan: &Plan, cluster: &dyn ClusterView) -> usize {
     // A write has more parts in a larger cluster, so a part must not look at every node needlessly.
     match plan.level {
@@ -844,5 +1033,5 @@ fn holders_needed(plan: &Plan, cluster: &dyn ClusterView) -> usize {
 /// Whether an owner that refuses a copy with this code accepts it as a hint. A node checks hints
 /// neither against its clock nor against the shard's epoch.
 const fn takes_hint(code: Code) -> bool {
-    matches!(code, Code::ClockSkew | Code::FutureTime | Code::StaleEpoch)
+    matches!(Reaction::to(code).copy, CopyAction::HintIfStored | CopyAction::RetryInSameEpoch)
 }

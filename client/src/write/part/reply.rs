@@ -10,41 +10,54 @@ use tokio::time::sleep;
 
 use super::{Attempt, OutgoingPart, PartFailure, PartResult};
 use crate::{
+    core::versions::WriteOrderTicket,
     error::{Advice, Explanation},
     history::Step,
     receipt::{OwnerCopy, PartReceipt},
-    write::quorum::{Cause, Failure, Miss, QuorumWrite},
+    write::quorum::{Cause, Event, Failure, Miss},
 };
 
 impl Attempt {
-    /// Answers the caller, or hands the part over to an attempt with a higher version.
+    /// Makes the version of a part final that has reached its level.
+    pub(super) fn settle_version(&self) -> Event {
+        self.backlog_entry.reached();
+
+        let version = match self.ticket() {
+            Some(ticket) => ticket.settle(self.part.shard, self.reported),
+            None => self.requirements.least_version.max(self.part.version),
+        };
+        Event::VersionSettled { version, has_covered_rows: !self.coverage.is_empty() }
+    }
+
+    /// Hands the part over to an attempt with a higher version.
+    pub(super) fn raise(&mut self, version: Version) {
+        // The client has encoded these bytes itself, so they always parse. A caller without an
+        // answer would report an indefinite failure.
+        let Ok(encoded) = EncodedBatch::parse_verified(self.part.bytes.clone()) else {
+            self.caller = None;
+            return;
+        };
+
+        metrics::counter!("quorate_client_new_versions_total").increment(1);
+        self.part.recorder.add(|| Step::NewVersion { version });
+
+        let batch = self.core.next_batch_id();
+        let bytes = encoded.with_version(batch, version);
+        let is_ahead = self.core.versions.is_ahead(version);
+        self.repeat(OutgoingPart { batch, version, is_ahead, bytes, ..self.part.clone() });
+    }
+
+    /// Answers the caller.
     pub(super) fn reply(
         &mut self,
-        write: &mut QuorumWrite,
         copies: Vec<OwnerCopy>,
         miss: Option<Miss>,
+        needs_version: bool,
     ) {
-        let ticket = self.caller.as_ref().and_then(|caller| caller.ticket.as_deref());
         let OutgoingPart { batch, shard, rows, version, from, to, .. } = self.part;
         let covered = self.coverage.take(&self.part.bytes);
         let reached = miss.is_none();
-
-        let mut needs_version = false;
-        if reached {
-            self.backlog_entry.reached();
-            let given = self.requirements.least_version.max(version);
-            let wanted = ticket.map_or(given, |ticket| ticket.settle(shard, self.reported));
-            needs_version = wanted > version;
-            if needs_version
-                && covered.is_none()
-                && let Some(part) = self.with_version(wanted)
-            {
-                metrics::counter!("quorate_client_new_versions_total").increment(1);
-                part.recorder.add(|| Step::NewVersion { version: wanted });
-                write.hand_over();
-                return self.repeat(part);
-            }
-        } else if let Some(ticket) = ticket.filter(|_| covered.is_some()) {
+        if let Some(ticket) = self.ticket().filter(|_| !reached && covered.is_some()) {
             ticket.note_covered_rows();
         }
 
@@ -60,13 +73,8 @@ impl Attempt {
         self.answer(PartResult { receipt, failure, covered, version, needs_version });
     }
 
-    /// The same rows with another version.
-    fn with_version(&self, version: Version) -> Option<OutgoingPart> {
-        let batch = self.core.next_batch_id();
-        let encoded = EncodedBatch::parse_verified(self.part.bytes.clone()).ok()?;
-        let bytes = encoded.with_version(batch, version);
-        let is_ahead = self.core.versions.is_ahead(version);
-        Some(OutgoingPart { batch, version, is_ahead, bytes, ..self.part.clone() })
+    fn ticket(&self) -> Option<&WriteOrderTicket> {
+        self.caller.as_ref()?.ticket.as_deref()
     }
 
     /// Sends the result to the caller. If the part's version is slightly ahead of the clock, this

@@ -16,17 +16,14 @@ use quorate_protocol::{
     id::NodeId,
     message::{Mark, OrderedWrite, OrderedWritten, Write, Written},
 };
-use quorate_transport::{
-    connection::{Connection, RequestError},
-    patience::stretch,
-};
+use quorate_transport::connection::{Connection, RequestError};
 use tokio::time::Instant;
 
 use super::Attempt;
 use crate::{
     core::ClientCore,
     history::Step,
-    write::quorum::{BACKGROUND_TIMEOUT, Cause, Event, Failure, HintOutcome, Request, Stored},
+    write::quorum::{Cause, Event, Failure, HintOutcome, Request, Stored},
 };
 
 const MARKS_METRIC: &str = "quorate_client_marks_total";
@@ -85,18 +82,13 @@ impl Attempt {
             recorder.of(self.part.owners[target], step);
         }
 
-        let now = Instant::now();
-        let mut deadline = request.deadline;
-        if has_copy {
-            // A dead owner needs a hint, and must not be mistaken for a slow one, which gets a
-            // repair mark. So wait until the transport can tell. The caller does not wait for that.
-            deadline = deadline.max(now + self.time_to_detect_death(&connection));
-        }
+        let deadline = request.deadline;
+        let time_left = deadline.saturating_duration_since(Instant::now());
         let write = Write {
             shard: self.part.shard,
             epoch: self.part.epoch,
             meta_index: self.part.meta_index,
-            deadline_ms: u32::try_from((deadline - now).as_millis()).unwrap_or(u32::MAX),
+            deadline_ms: u32::try_from(time_left.as_millis()).unwrap_or(u32::MAX),
             store: has_copy,
             any: request.counts_hints,
             hint_for: request.hints.iter().map(|(target, _)| self.part.owners[*target]).collect(),
@@ -120,12 +112,6 @@ impl Attempt {
             RequestEnd::Write(request, Ok(answer))
         };
         self.requests.push(OpenRequest { has_copy, end: exchange.boxed() });
-    }
-
-    fn time_to_detect_death(&self, connection: &Connection) -> Duration {
-        let usual = self.core.config.transport.mute_after;
-        let idle = self.core.config.transport.idle_timeout;
-        stretch(usual, connection.rtt()).min(idle.max(usual)) * 2
     }
 
     fn read_answer(
@@ -188,10 +174,13 @@ impl Attempt {
         let (error, outcome) = match written {
             Ok(written) => match written.hints.iter().find(|hint| hint.target == owner) {
                 Some(hint) => (hint.answer.error, HintOutcome::of(hint.answer, written.meta_index)),
-                None => (Some(Code::Internal), HintOutcome::Failed { may_be_stored: true }),
+                None => {
+                    let code = Code::Internal;
+                    (Some(code), HintOutcome::Failed { code, may_be_stored: true })
+                }
             },
-            Err(Failure { code, may_be_stored, .. }) => {
-                (Some(*code), HintOutcome::Failed { may_be_stored: *may_be_stored })
+            &Err(Failure { code, may_be_stored, .. }) => {
+                (Some(code), HintOutcome::Failed { code, may_be_stored })
             }
         };
 
@@ -202,7 +191,7 @@ impl Attempt {
     }
 
     /// Asks `holders` in turn to store a repair mark for a replica, until one does.
-    pub(super) fn mark(&mut self, replica: usize, holders: Vec<NodeId>) {
+    pub(super) fn mark(&mut self, replica: usize, holders: Vec<NodeId>, timeout: Duration) {
         let owner = self.part.owners[replica];
         self.part.recorder.of(owner, || Step::MarkAsked);
 
@@ -211,7 +200,7 @@ impl Attempt {
         let exchange = async move {
             for holder in holders {
                 let Some(connection) = core.connection(holder) else { continue };
-                let deadline = Instant::now() + BACKGROUND_TIMEOUT;
+                let deadline = Instant::now() + timeout;
                 let reply = connection.request(&mark, Bytes::new(), deadline).await;
                 if reply.is_ok_and(|(marked, _)| marked.answer.error.is_none()) {
                     metrics::counter!(MARKS_METRIC, "outcome" => "kept").increment(1);

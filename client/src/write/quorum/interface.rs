@@ -6,9 +6,12 @@
 use std::time::Duration;
 
 use quorate_protocol::{
-    code::{Class, Code},
+    code::{
+        Code,
+        reaction::{CopyAction, HintAction, NodeCondition, Reaction},
+    },
     consistency::Level,
-    id::{BatchId, Epoch, MetaIndex, NodeId, Sequence, ShardId},
+    id::{BatchId, Epoch, MetaIndex, NodeId, Sequence, ShardId, Version},
     message::Answer,
 };
 use tokio::time::Instant;
@@ -19,6 +22,7 @@ use crate::{core::HealthRank, error::Certainty, history::Step, receipt::OwnerCop
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
     pub(crate) batch: BatchId,
+    pub(crate) version: Version,
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
     /// The index of the map by which the part is addressed.
@@ -41,6 +45,11 @@ pub(crate) trait ClusterView {
     fn placement(&self, shard: ShardId) -> Option<Placement>;
     /// How long a failure may wait for further refusals, to become definite.
     fn grace(&self) -> Duration;
+    /// How long the transport may take to notice that a node has died.
+    fn time_to_detect_death(&self, node: NodeId) -> Duration;
+    /// Whether the connections have died while the process was suspended, and are being dialled
+    /// again.
+    fn is_redialling(&self) -> bool;
     /// Whether it is time to give up the copies of a write with this deadline.
     fn is_overdue(&self, deadline: Instant, now: Instant) -> bool;
     /// Whether the client is closed.
@@ -56,7 +65,7 @@ pub(crate) struct Placement {
 }
 
 /// Something that has happened to a quorum write.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) enum Event {
     /// A [`Request`] has ended, with a result for everything in it.
     Answered {
@@ -71,6 +80,11 @@ pub(crate) enum Event {
     Released,
     /// The time that the write has asked for has come.
     Timeout,
+    /// The answer to [`Action::SettleVersion`]: the version that the part needs to win over earlier
+    /// writes, and whether a deletion covers some of its rows.
+    VersionSettled { version: Version, has_covered_rows: bool },
+    /// An [`Action::AwaitRedial`] has ended.
+    Redialled,
 }
 
 /// Something to do for a quorum write.
@@ -78,24 +92,33 @@ pub(crate) enum Event {
 pub(crate) enum Action {
     /// Send a request, and report [`Event::Answered`].
     Send(Request),
-    /// Ask these nodes in turn to keep a repair mark, and report [`Event::Marked`].
-    Mark { replica: usize, holders: Vec<NodeId> },
-    /// Override the circuit breaker of an owner on standby, whose copy is sent next.
+    /// Ask these nodes in turn to keep a repair mark, each for `timeout` at most, and report
+    /// [`Event::Marked`].
+    Mark { replica: usize, holders: Vec<NodeId>, timeout: Duration },
+    /// Override the circuit breaker of an owner, because the level depends on its copy.
     Insist { replica: usize },
     /// Note a step of a copy.
     Record { replica: usize, step: Step },
-    /// Note that a delivery to the owner has failed.
-    Failed { replica: usize, failure: Failure },
+    /// Note that a delivery to the owner has failed, and tell its circuit breaker if `is_faulty`.
+    Failed { replica: usize, failure: Failure, is_faulty: bool },
     /// Note that a copy was refused for good.
     Refused { replica: usize, failure: Failure },
-    /// Count a copy as given up. `is_loss` means that the application may not know of it.
-    GaveUp { replica: usize, is_loss: bool },
-    /// Answer the caller. The level is reached unless there is a `miss`.
-    Reply { copies: Vec<OwnerCopy>, miss: Option<Miss> },
+    /// Wait for new connections, at most until this time. The next event must be
+    /// [`Event::Redialled`].
+    AwaitRedial(Instant),
+    /// The level is reached, so make the part's version final. The next event must be
+    /// [`Event::VersionSettled`].
+    SettleVersion,
+    /// Answer the caller. The level is reached unless there is a `miss`. With `needs_version`, the
+    /// caller must send the rows that no deletion covers again, with a higher version.
+    Reply { copies: Vec<OwnerCopy>, miss: Option<Miss>, needs_version: bool },
+    /// Begin a new attempt with this higher version, which answers the caller instead.
+    Raise(Version),
     /// Begin a new attempt with these owners, which answers the caller instead.
     Redirect(Placement),
-    /// Release the part's budget. This is the last action.
-    Finish,
+    /// Release the part's budget. This is the last action. `is_loss` means that a node keeps the
+    /// part, but another owner has neither a copy, a hint nor a mark, because it was given up.
+    Finish { is_loss: bool },
 }
 
 /// A request that takes the part to a node: as its own copy, as hints for other owners, or both.
@@ -150,14 +173,19 @@ pub(crate) enum Cause {
 }
 
 /// A node's answer to a hint.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Hash)]
 pub(crate) enum HintOutcome {
     /// The hint is durable, at this position of the node's queue.
     Kept(Sequence),
-    NoSpace,
+    NoSpace(Code),
+    /// The shard's group is being ended early.
+    GroupClosing,
+    /// The part's version is too far ahead of the node's clock. The index is that of its map.
+    TooEarly(MetaIndex),
     /// The node has refused the part itself, by its map with this index.
     Refused(Code, MetaIndex),
     Failed {
+        code: Code,
         may_be_stored: bool,
     },
 }
@@ -174,6 +202,17 @@ pub(crate) struct Miss {
     pub(crate) are_queues_full: bool,
 }
 
+impl Event {
+    /// Whether the write may conclude from this event that a node is down.
+    pub(super) const fn may_show_outage(&self) -> bool {
+        match self {
+            Self::Answered { copy, .. } => !matches!(copy, Some((_, Ok(_)))),
+            Self::Marked { .. } | Self::Released | Self::Timeout => true,
+            Self::VersionSettled { .. } | Self::Redialled => false,
+        }
+    }
+}
+
 impl Failure {
     /// A failure that has stored nothing.
     pub(crate) const fn new(code: Code, cause: Cause) -> Self {
@@ -185,44 +224,57 @@ impl Failure {
         let Some(code) = answer.error else { return Ok(answer.sequence) };
         Err(Self {
             code,
-            may_be_stored: may_be_on_disk(code),
+            may_be_stored: Reaction::to(code).may_be_stored,
             retry_after: Duration::from_millis(answer.retry_after_ms.into()),
             index,
             cause: Cause::Answer(node),
         })
     }
 
+    pub(crate) const fn action(&self) -> CopyAction {
+        Reaction::to(self.code).copy
+    }
+
     /// Whether the owner has stored nothing, and may take the copy a little later.
     pub(crate) const fn is_busy(&self) -> bool {
-        !self.may_be_stored && matches!(self.code.class(), Class::Retry | Class::RefreshMeta)
+        use CopyAction::{Retry, RetryInSameEpoch, RetryWhileOwner};
+        !self.may_be_stored && matches!(self.action(), Retry | RetryWhileOwner | RetryInSameEpoch)
+    }
+
+    /// Whether the owner works, but has not taken the copy in time.
+    pub(crate) const fn is_slow(&self) -> bool {
+        self.is_busy() || matches!(Reaction::to(self.code).node, NodeCondition::Late)
     }
 
     /// Whether the owner has stopped taking writes, because its disk is unhealthy.
     pub(crate) const fn is_withdrawal(&self) -> bool {
-        !self.may_be_stored && matches!(self.code, Code::Io)
+        !self.may_be_stored && matches!(self.action(), CopyAction::AwaitDisk)
+    }
+
+    /// Whether the failure counts towards opening the owner's circuit breaker. A withdrawal does
+    /// not, because the owner may be back at any moment.
+    pub(crate) const fn opens_breaker(&self) -> bool {
+        matches!(Reaction::to(self.code).node, NodeCondition::Faulty) && !self.is_withdrawal()
     }
 }
 
 impl HintOutcome {
     /// Reads a node's answer to a hint. `index` is the index of the node's map.
     pub(crate) const fn of(answer: Answer, index: MetaIndex) -> Self {
-        match answer.error {
-            None => Self::Kept(answer.sequence),
-            Some(Code::QueueFull | Code::DiskFull | Code::TooLarge) => Self::NoSpace,
-            Some(
-                code @ (Code::ShardGone
-                | Code::SeriesLimit
-                | Code::OutOfGroup
-                | Code::GroupClosing
-                | Code::ClockSkew),
-            ) => Self::Refused(code, index),
-            Some(code) => Self::Failed { may_be_stored: may_be_on_disk(code) },
+        let Some(code) = answer.error else { return Self::Kept(answer.sequence) };
+        let Reaction { hint, may_be_stored, .. } = Reaction::to(code);
+        match hint {
+            HintAction::AskNext => Self::Failed { code, may_be_stored },
+            HintAction::AskLater => Self::GroupClosing,
+            HintAction::Mark => Self::NoSpace(code),
+            HintAction::AskOthersOnce => Self::TooEarly(index),
+            HintAction::End => Self::Refused(code, index),
         }
     }
-}
 
-/// After a failed sync the record may still be on disk, and an unknown code from a newer node may
-/// mean anything.
-const fn may_be_on_disk(code: Code) -> bool {
-    matches!(code, Code::Io | Code::Internal | Code::Unknown(_))
+    /// Whether the node can keep no hint at all, because it is down or its disk has failed.
+    pub(crate) const fn is_node_out(self) -> bool {
+        let (Self::NoSpace(code) | Self::Failed { code, .. }) = self else { return false };
+        matches!(Reaction::to(code).node, NodeCondition::Down | NodeCondition::Faulty)
+    }
 }

@@ -224,12 +224,12 @@ impl HintRound {
     pub(super) const fn note(&mut self, node: NodeId, outcome: HintOutcome) {
         match outcome {
             HintOutcome::Kept(_) => self.is_followed_at_once = true,
-            HintOutcome::NoSpace => {
+            HintOutcome::NoSpace(_) => {
                 self.full_node = Some(node);
                 self.has_met_full_queue = true;
             }
-            HintOutcome::Refused(Code::GroupClosing, _) => self.is_group_closing = true,
-            HintOutcome::Refused(Code::ClockSkew, index) => self.too_early = Some(index),
+            HintOutcome::GroupClosing => self.is_group_closing = true,
+            HintOutcome::TooEarly(index) => self.too_early = Some(index),
             HintOutcome::Refused(code, index) => self.refusal = Some((code, index)),
             HintOutcome::Failed { .. } => {}
         }

@@ -1,221 +1,138 @@
-//! Checks the quorum write against its guarantees, by a search through all orders of events
+//! Checks the quorum write against its guarantees, by searches through all orders of events
 //! (explicit-state model checking).
 //!
 //! In every state, any open request may get any answer, and the time may advance. A write can retry
-//! without end, so the search bounds the number of *faults* in one run. [`world`] says what a fault
-//! is, and has the guarantees. It judges only by what was sent and answered, and never looks into
-//! the machine.
+//! without end, so a search bounds the number of *faults* in one run. [`scene`] lists the faults,
+//! [`world`] makes them happen, [`account`] notes what they mean, and [`guarantees`] judges the
+//! write.
 
+mod account;
+mod guarantees;
+mod scene;
+mod search;
 mod world;
 
-use std::{
-    collections::HashMap,
-    hash::{BuildHasherDefault, Hash, Hasher},
+use std::hash::Hasher;
+
+use quorate_protocol::{
+    code::{
+        Class, Code,
+        reaction::{CopyAction, Reaction},
+    },
+    consistency::Level,
 };
 
-use self::world::{Move, Scene, Start, Violation, World};
-use super::*;
+use self::{
+    guarantees::Violation,
+    scene::{EVERYTHING, Focus, MAPS, OUTAGES, OVERLOAD, REFUSALS, Scene},
+    search::{Mixer, Run, Search, fail},
+    world::Move,
+};
 
-const LEVELS: [Level; 4] = [Level::Any, Level::One, Level::Quorum, Level::All];
-
-/// A write, and the cluster around it.
-#[derive(Clone)]
-struct Run<'a> {
-    write: QuorumWrite,
-    world: World<'a>,
-}
-
-impl<'a> Run<'a> {
-    fn begin(scene: &'a Scene) -> Result<Self, Violation> {
-        let world = World::new(scene);
-        let is_admitted: Vec<bool> = scene.starts.iter().map(|start| *start == Start::Up).collect();
-        let write =
-            QuorumWrite::new(scene.plan(), &scene.owners(), &is_admitted, &world, world.now());
-        Self { write, world }.carry_out()
-    }
-
-    fn after(mut self, next: Move) -> Result<Self, Violation> {
-        if next == Move::Supersede {
-            self.write.hand_over();
-        }
-        if let Some(event) = self.world.make(next, self.write.poll_timeout()) {
-            self.write.handle(event, &self.world, self.world.now());
-        }
-        self.carry_out()
-    }
-
-    fn carry_out(mut self) -> Result<Self, Violation> {
-        while let Some(action) = self.write.poll_action() {
-            self.world.observe(action)?;
-        }
-        self.world.check(self.write.poll_timeout())?;
-        Ok(self)
-    }
-
-    /// Identifies the state. It leaves out what only words a message, and the lengths of pauses,
-    /// which all end before the world's next time.
-    fn fingerprint(&self) -> u64 {
-        let QuorumWrite {
-            replicas,
-            tracker,
-            caller,
-            may_exist,
-            has_hinted_objectors,
-            reasons,
-            plan: _,
-            standby_until: _,
-            now: _,
-            actions: _,
-        } = &self.write;
-
-        let mut hasher = Mixer::default();
-        (&self.world, caller, tracker.verdict(), has_hinted_objectors).hash(&mut hasher);
-        for Replica { state, hints, open_hints, is_standby, .. } in replicas {
-            (state, hints, open_hints, is_standby).hash(&mut hasher);
-        }
-
-        // The rest serves only to answer the caller.
-        if matches!(caller, Caller::Waiting(_)) {
-            let Reasons { refusal, moved, are_owners_outdated, .. } = reasons;
-            (tracker, may_exist, refusal.is_some(), moved, are_owners_outdated).hash(&mut hasher);
-            for replica in replicas {
-                replica.lacks_holder.hash(&mut hasher);
-            }
-        }
-        hasher.finish()
+/// The levels that differ for this number of owners.
+fn levels(owners: usize) -> &'static [Level] {
+    match owners {
+        1 => &[Level::Any, Level::Quorum],
+        2 => &[Level::Any, Level::One, Level::Quorum],
+        _ => &[Level::Any, Level::One, Level::Quorum, Level::All],
     }
 }
 
-/// A hasher that is fast in a debug build.
-#[derive(Default)]
-struct Mixer(u64);
+/// The clusters of each search: the number of owners, and of other nodes.
+const CLUSTERS: [(usize, usize); 7] = [(1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (3, 0), (3, 1)];
 
-impl Hasher for Mixer {
-    fn write_u64(&mut self, word: u64) {
-        let product = (self.0 ^ word ^ 0x2545_f491_4f6c_dd1d).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        self.0 = product ^ (product >> 32);
-    }
-
-    fn write_u8(&mut self, word: u8) {
-        self.write_u64(word as u64);
-    }
-
-    fn write_u32(&mut self, word: u32) {
-        self.write_u64(word as u64);
-    }
-
-    fn write_usize(&mut self, word: usize) {
-        self.write_u64(word as u64);
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        for byte in bytes {
-            self.write_u8(*byte);
+/// Explores all runs in each of the [`CLUSTERS`], with at most its number of `faults`.
+fn explore(focus: &Focus, faults: [u8; CLUSTERS.len()]) {
+    for ((owners, others), faults) in CLUSTERS.into_iter().zip(faults) {
+        let mut states = 0;
+        for scene in levels(owners).iter().flat_map(|level| Scene::all(owners, others, *level)) {
+            // At `any`, three owners place six hints, which have too many orders for more faults.
+            let faults = if scene.is_any() && owners == 3 { faults.min(2) } else { faults };
+            states += Search::run(&scene, focus, faults.saturating_sub(scene.faults()));
         }
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
-    }
-}
-
-/// A depth-first search through the runs of one scene.
-#[derive(Default)]
-struct Search {
-    /// For each state, the most faults that were left when it was explored.
-    seen: HashMap<u64, u8, BuildHasherDefault<Mixer>>,
-    /// The states that lead to the present one, each with its faults left.
-    states: Vec<(u64, u8)>,
-    moves: Vec<Move>,
-}
-
-impl Search {
-    fn explore(&mut self, run: &Run<'_>, faults: u8) -> Result<(), Violation> {
-        let state = run.fingerprint();
-        if self.seen.get(&state).is_some_and(|earlier| *earlier >= faults) {
-            let is_circle = self.states.contains(&(state, faults));
-            return if is_circle { Err("the write spins without a pause") } else { Ok(()) };
-        }
-        self.seen.insert(state, faults);
-
-        self.states.push((state, faults));
-        for (next, cost) in run.world.moves(run.write.poll_timeout(), faults) {
-            self.moves.push(next);
-            self.explore(&run.clone().after(next)?, faults - cost)?;
-            self.moves.pop();
-        }
-        self.states.pop();
-        Ok(())
-    }
-}
-
-/// Explores all runs with this many owners and at most `faults` faults.
-fn explore(owners: usize, level: Level, faults: u8) {
-    let mut states = 0;
-    for scene in Scene::all(owners, level) {
-        let not_up = scene.starts.iter().filter(|start| **start != Start::Up).count();
-        let faults = faults.saturating_sub(not_up as u8);
-
-        let mut search = Search::default();
-        if let Err(violation) = Run::begin(&scene).and_then(|run| search.explore(&run, faults)) {
-            panic!("{violation}\nin {scene:?}\nafter {:#?}", search.moves);
-        }
-        states += search.seen.len();
-    }
-    println!("{states} states: {owners} owners, level {level}, at most {faults} faults");
-}
-
-#[test]
-fn every_order_of_answers_of_one_and_two_owners() {
-    for level in LEVELS {
-        explore(1, level, 8);
-        explore(2, level, 5);
+        println!("{states} states: {}, {owners} + {others} nodes, {faults} faults", focus.name);
     }
 }
 
 #[test]
-fn every_order_of_answers_of_three_owners() {
-    for level in [Level::One, Level::Quorum, Level::All] {
-        explore(3, level, 3);
-    }
+fn every_order_of_outages() {
+    explore(&OUTAGES, [8, 6, 4, 4, 3, 3, 2]);
 }
 
 #[test]
-fn every_order_of_answers_of_three_owners_at_any() {
-    explore(3, Level::Any, 3);
+fn every_order_of_overload() {
+    explore(&OVERLOAD, [8, 6, 5, 4, 3, 3, 2]);
 }
 
 #[test]
-fn random_runs_of_three_and_five_owners_with_many_faults() {
+fn every_order_of_refusals() {
+    explore(&REFUSALS, [8, 6, 5, 4, 3, 3, 2]);
+}
+
+#[test]
+fn every_order_of_map_changes() {
+    explore(&MAPS, [8, 6, 5, 4, 3, 3, 2]);
+}
+
+#[test]
+fn every_order_of_a_few_faults_of_any_kind() {
+    explore(&EVERYTHING, [4, 3, 3, 2, 2, 2, 1]);
+}
+
+#[test]
+fn random_runs_of_up_to_five_owners_with_many_faults() {
     let mut dice = Mixer(1);
     let mut below = |limit: usize| {
         dice.write_u64(1);
         (dice.finish() % limit as u64) as usize
     };
 
-    let scenes = LEVELS.into_iter().flat_map(|level| [Scene::all(3, level), Scene::all(5, level)]);
-    for scene in scenes.flatten() {
-        for _ in 0..40 {
-            let mut faults = 12;
-            let mut moves = Vec::new();
-            let mut result = Run::begin(&scene);
-            while let Ok(run) = &result {
-                let choices = run.world.moves(run.write.poll_timeout(), faults);
-                if choices.is_empty() {
-                    break;
-                }
+    let mut scenes = Vec::new();
+    for (owners, others) in [(1, 2), (2, 1), (3, 0), (3, 2), (5, 0)] {
+        scenes.extend(levels(owners).iter().flat_map(|level| Scene::all(owners, others, *level)));
+    }
 
-                // Most choices are faults, so draw twice to let a write make progress too.
-                let first = choices[below(choices.len())];
-                let second = choices[below(choices.len())];
-                let (next, cost) = if first.1 == 0 { first } else { second };
-                faults -= cost;
-                moves.push(next);
-                result = result.and_then(|run| run.after(next));
-            }
-            if let Err(violation) = result {
-                panic!("{violation}\nin {scene:?}\nafter {moves:#?}");
+    for scene in &scenes {
+        for _ in 0..20 {
+            let mut moves = Vec::new();
+            if let Err(violation) = run_at_random(scene, &mut below, &mut moves) {
+                fail(violation, scene, &moves);
             }
         }
+    }
+}
+
+fn run_at_random(
+    scene: &Scene,
+    below: &mut impl FnMut(usize) -> usize,
+    moves: &mut Vec<Move>,
+) -> Result<(), Violation> {
+    let mut run = Run::begin(scene, &EVERYTHING)?;
+    let mut faults = 12;
+    loop {
+        // Most choices are faults, so half of the moves are drawn from the others.
+        let choices = run.moves(if below(2) == 0 { 0 } else { faults });
+        if choices.is_empty() {
+            return Ok(());
+        }
+
+        let (next, cost) = choices[below(choices.len())];
+        faults -= cost;
+        moves.push(next);
+        run.make(next)?;
+        run.check_progress()?;
+    }
+}
+
+#[test]
+fn the_action_for_each_code_agrees_with_its_class() {
+    use CopyAction::*;
+    for &code in Code::ALL.iter().chain([&Code::Unknown(9999)]) {
+        let classes: &[Class] = match Reaction::to(code).copy {
+            Retry | RetryWhileOwner | RetryInSameEpoch => &[Class::Retry, Class::RefreshMeta],
+            AwaitDisk | Hint => &[Class::RetryElsewhere],
+            HintIfStored | MarkIfStored | RerouteOrMark | Reroute | End => &[Class::Never],
+        };
+        assert!(classes.contains(&code.class()), "{code:?}");
     }
 }
