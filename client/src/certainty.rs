@@ -11,6 +11,7 @@ pub enum Certainty {
     /// appending them. If the rows failed because a deletion covers some of their values, this is
     /// true only of those values. The values of the rows' other fields are stored.
     Definite,
-    /// The rows may be stored now, or later.
+    /// The rows may be stored now, or later. If a deletion covers them, a node may have stored them
+    /// before it knew that deletion, so a read may have returned them.
     Indefinite,
 }

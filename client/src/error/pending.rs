@@ -76,7 +76,7 @@ impl PendingRows {
     }
 
     /// Remembers that values of these rows may be stored, before the rows are sent again.
-    pub(crate) fn note_stored(&mut self, rows: &[RowId]) {
+    pub(crate) fn note_stored<'r>(&mut self, rows: impl IntoIterator<Item = &'r RowId>) {
         self.may_be_stored.extend(rows);
     }
 

@@ -10,6 +10,8 @@
 //! - A row is not acknowledged if any answer has reported it as covered. A quorum of the owners
 //!   knows every completed deletion, so a write at quorum learns of each one.
 //! - A covered row never gets another version.
+//! - A covered row fails definitely only if no node can have stored it. A deletion may arrive
+//!   during the write, after an owner has stored the row and a read has returned it.
 //! - If a covered row has a field that was dropped after the row was encoded, the row is sent again
 //!   with the field's new id. Dropping a field deletes all values with its old id, so only this
 //!   second attempt shows whether the row's version is too old.
@@ -28,7 +30,10 @@ use quorate_protocol::{
     map::ClusterMap,
 };
 
-use super::{WriteCoordinator, outcomes::AcknowledgedPart, route::RowSelection, rows::row_ids};
+use super::{
+    WriteCoordinator, outcomes::AcknowledgedPart, part::OutgoingPart, route::RowSelection,
+    rows::row_ids,
+};
 use crate::{
     error::{Certainty, Explanation, FailedRows, RowId},
     receipt::{CopyState, OwnerCopy, PartReceipt},
@@ -47,6 +52,10 @@ pub(super) fn explanation() -> Explanation {
 pub(crate) struct CoveredRowsCollector {
     rows: CoveredRows,
     index: MetaIndex,
+    /// The rows that are covered in the map by which the part is addressed. A node waits for that
+    /// map before it takes the part, so no node stores them.
+    known_to_all: CoveredRows,
+    do_reports_differ: bool,
 }
 
 /// A part in which a deletion covers some rows.
@@ -56,6 +65,8 @@ pub(crate) struct CoveredPart {
     rows: CoveredRows,
     /// The index of a map that has the deletions.
     index: MetaIndex,
+    /// Whether a node may have stored these rows before it knew the deletions.
+    may_be_stored: bool,
 }
 
 /// The rows of a batch that nodes have reported as covered by a deletion.
@@ -69,23 +80,47 @@ struct CoveredBatchRows {
 }
 
 impl CoveredRowsCollector {
-    /// Records the payload of a node's answer, and the index of that node's map.
-    pub(super) fn add(&mut self, payload: &[u8], index: MetaIndex) {
-        if !payload.is_empty() {
-            self.rows.add(payload);
-            self.index = self.index.max(index);
+    /// Records the payload of a node's answer to `part`, and the index of that node's map.
+    pub(super) fn add(&mut self, part: &OutgoingPart, payload: &[u8], index: MetaIndex) {
+        if payload.is_empty() {
+            return self.note_unreported();
         }
+
+        let mut reported = CoveredRows::default();
+        reported.add(payload);
+        self.do_reports_differ |= !self.rows.is_empty() && self.rows != reported;
+
+        self.rows.add(payload);
+        self.index = self.index.max(index);
+        if index <= part.meta_index {
+            self.known_to_all.add(payload);
+        }
+    }
+
+    /// Records that a node may have the part, and has not reported any row as covered.
+    pub(super) const fn note_unreported(&mut self) {
+        self.do_reports_differ = true;
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// Takes the covered rows that nodes have reported so far for the encoded `part`. Returns
-    /// `None` if there are none.
-    pub(super) fn take(&mut self, part: &Bytes) -> Option<CoveredPart> {
-        let Self { rows, index } = mem::take(self);
-        (!rows.is_empty()).then(|| CoveredPart { part: part.clone(), rows, index })
+    /// Takes the covered rows that nodes have reported so far for a part with these `copies`.
+    /// Returns `None` if there are none.
+    pub(super) fn take(
+        &mut self,
+        part: &OutgoingPart,
+        copies: &[OwnerCopy],
+    ) -> Option<CoveredPart> {
+        let Self { rows, index, known_to_all, do_reports_differ } = mem::take(self);
+        if rows.is_empty() {
+            return None;
+        }
+
+        let is_unanimous = !do_reports_differ && copies.iter().all(|copy| copy.state.held());
+        let may_be_stored = part.is_repeated || !(is_unanimous || known_to_all == rows);
+        Some(CoveredPart { part: part.bytes.clone(), rows, index, may_be_stored })
     }
 }
 
@@ -105,7 +140,10 @@ impl WriteCoordinator<'_> {
                 continue;
             };
 
-            let AcknowledgedPart { mut receipt, rows, dropped, needs_version, .. } = part;
+            let AcknowledgedPart { mut receipt, rows, dropped, covered, needs_version } = part;
+            if covered.is_some_and(|covered| covered.may_be_stored) {
+                self.pending.note_stored(&deleted);
+            }
             deleted.extend(dropped.into_iter().filter(|row| !retired.contains(row)));
             if needs_version {
                 retired.extend(row_ids(&rows).into_iter().filter(|row| !deleted.contains(row)));
@@ -187,4 +225,65 @@ fn has_retired_field(
         let id_now = |name: &[u8]| schema.field(&measurement.name, name).map(|field| field.id);
         measurement.columns.iter().any(|column| id_now(&column.name) != Some(column.field))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::id::{BatchId, Epoch, NodeId, Sequence, ShardId, Version};
+
+    use super::*;
+    use crate::history::HistoryRecorder;
+
+    const PART_MAP: MetaIndex = MetaIndex(5);
+    const LATER_MAP: MetaIndex = MetaIndex(6);
+
+    fn part(is_repeated: bool) -> OutgoingPart {
+        OutgoingPart {
+            batch: BatchId(1),
+            version: Version(1),
+            is_ahead: false,
+            shard: ShardId(1),
+            epoch: Epoch(1),
+            meta_index: PART_MAP,
+            owners: (0..3).map(NodeId).collect(),
+            bytes: Bytes::new(),
+            rows: 2,
+            from: 0,
+            to: 0,
+            is_repeated,
+            recorder: HistoryRecorder::default(),
+        }
+    }
+
+    /// Whether the covered rows may be stored, after the first of three owners have stored a part
+    /// with these bitmaps of covered rows, by these maps.
+    fn may_be_stored(part: &OutgoingPart, answers: &[(&[u8], MetaIndex)]) -> bool {
+        let mut collector = CoveredRowsCollector::default();
+        let outstanding =
+            |owner: &NodeId| OwnerCopy { owner: *owner, state: CopyState::Outstanding };
+        let mut copies: Vec<_> = part.owners.iter().map(outstanding).collect();
+        for (copy, (payload, index)) in copies.iter_mut().zip(answers) {
+            collector.add(part, payload, *index);
+            copy.state = CopyState::Stored { sequence: Sequence(1) };
+        }
+        collector.take(part, &copies).unwrap().may_be_stored
+    }
+
+    #[test]
+    fn a_row_that_a_node_may_have_stored_before_its_deletion_is_in_doubt() {
+        let first = part(false);
+        assert!(may_be_stored(&first, &[(&[], PART_MAP), (&[], PART_MAP), (&[1], LATER_MAP)]));
+        assert!(may_be_stored(&first, &[(&[1], LATER_MAP), (&[1], LATER_MAP), (&[], PART_MAP)]));
+        assert!(may_be_stored(&first, &[(&[1], PART_MAP), (&[3], LATER_MAP), (&[3], LATER_MAP)]));
+        // The third owner has not answered, and may not know the deletion.
+        assert!(may_be_stored(&first, &[(&[1], LATER_MAP), (&[1], LATER_MAP)]));
+        assert!(may_be_stored(&part(true), &[(&[1][..], PART_MAP); 3]));
+    }
+
+    #[test]
+    fn a_row_that_every_node_leaves_out_fails_definitely() {
+        let first = part(false);
+        assert!(!may_be_stored(&first, &[(&[1][..], LATER_MAP); 3]));
+        assert!(!may_be_stored(&first, &[(&[1], PART_MAP), (&[1], LATER_MAP)]));
+    }
 }

@@ -55,7 +55,7 @@ impl Attempt {
         needs_version: bool,
     ) {
         let OutgoingPart { batch, shard, rows, version, from, to, .. } = self.part;
-        let covered = self.coverage.take(&self.part.bytes);
+        let covered = self.coverage.take(&self.part, &copies);
         let reached = miss.is_none();
         if let Some(ticket) = self.ticket().filter(|_| !reached && covered.is_some()) {
             ticket.note_covered_rows();

@@ -124,9 +124,12 @@ impl Attempt {
             self.core.observe(written.highest_version, written.meta_index);
             self.reported = self.reported.max(ahead);
             let covered = self.refusals.add(node, &self.part.bytes, &written, &payload);
-            self.coverage.add(covered, written.meta_index);
+            self.coverage.add(&self.part, covered, written.meta_index);
             written
         });
+        if written.as_ref().is_err_and(|failure| failure.may_be_stored) {
+            self.coverage.note_unreported();
+        }
 
         let copy = request.copy.map(|replica| (replica, self.read_copy(node, &written)));
         let targets = request.hints.iter().map(|(target, _)| *target);
