@@ -13,6 +13,7 @@ use quorate_client::{
 use quorate_protocol::{batch::Batch, code::Code, consistency::Level, id::NodeId, point::Point};
 use quorate_tests::harness::{
     cluster::Cluster,
+    disk::JOURNAL,
     history::Ledger,
     limit::simulated,
     load::{sample, write},
@@ -147,6 +148,37 @@ fn any_is_reached_by_hints_alone_and_they_are_delivered() {
         assert_eq!(sum.delivered, before.accepted);
         let text = export(&client, "single", None).await.unwrap();
         ledger.check(&[(NodeId(0), text)]).assert_whole();
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn any_rests_on_one_hint_if_the_only_other_node_is_its_sick_owner() {
+    simulated(async {
+        let sick = NodeId(2);
+        let mut cluster = Cluster::simulated(2, 17).await;
+        let client = cluster.client().await;
+        let ledger = Ledger::new();
+        warm_up(&client, "single", 1, &ledger).await;
+
+        // Faults are for files that are opened after they were limited to a directory.
+        cluster.disk(sick).only(JOURNAL);
+        cluster.stop(sick).await;
+        cluster.restart(sick).await;
+        wait_healthy(&client, &cluster.ids()).await;
+        cluster.wait_up(&client, &cluster.ids()).await;
+        cluster.disk(sick).set_room(Some(0));
+
+        let points: Vec<Point> = (0..30).map(|writer| sample(writer, 1)).collect();
+        let begun = Instant::now();
+        let receipt =
+            write(&client, "single", &points, &WriteOptions::at(Level::Any), &ledger).await;
+        let receipt = receipt.unwrap();
+        assert!(receipt.hints() > 0, "{receipt:?}");
+        assert!(client.settle(Duration::from_secs(10)).await);
+        assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+
+        cluster.disk(sick).set_room(None);
         cluster.finish().await;
     });
 }

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use quorate_client::{
-    Batch, Client, Query, WriteOptions,
+    Batch, Client, Level, Query, WriteOptions,
     admin::DeleteQuery,
     config::ClientConfig,
     error::{Certainty, Code, RowId, WriteErrorKind},
@@ -105,6 +105,34 @@ fn a_covered_row_is_not_acknowledged_if_the_map_with_its_deletion_comes_too_late
         let old = WriteOptions { timeout, ..WriteOptions::default().version(deleted.version) };
         let error = stale.write("db", &batch("m v=1 1"), &old).await.unwrap_err();
         assert_eq!((error.code(), error.kind()), (Code::StaleMeta, WriteErrorKind::Indefinite));
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_row_that_is_stored_and_deleted_during_its_write_does_not_fail_definitely() {
+    simulated(async {
+        let (cluster, admin, client) = start(3951, "m v=0 1", 0).await;
+        let all = WriteOptions::at(Level::All).retry_for(Duration::from_secs(30));
+        client.write("db", &batch("m v=0 1"), &all).await.unwrap();
+
+        // Two owners store the row. The third gets it only after the deletion.
+        cluster.net().partition(host(cluster.ids()[2]), client_host(3));
+        let rows = batch("m v=1 1");
+        let (result, ()) = tokio::join!(client.write("db", &rows, &all), async {
+            sleep(Duration::from_millis(30)).await;
+            assert_eq!(export(&admin, "db", None).await.unwrap(), "m v=1 1\n");
+            admin.admin().delete(&DeleteQuery::all("db")).await.unwrap();
+            sleep(Duration::from_millis(30)).await;
+            cluster.net().heal_all();
+        });
+
+        let error = result.unwrap_err();
+        assert_eq!(
+            (error.code(), error.failed[0].certainty),
+            (Code::Deleted, Certainty::Indefinite)
+        );
+        assert!(!error.retryable(), "{error}");
         cluster.finish().await;
     });
 }
