@@ -278,6 +278,7 @@ mod writes {
     mod order_model;
     mod resend;
     mod series_limit;
+    mod shared_calls;
     mod trusted_time;
     mod versions;
     mod wrong_clocks;

@@ -28,6 +28,7 @@ use crate::{
     error::Error,
     error::Explanation,
     read::{StoredRows, run::TimeLimit},
+    write::SharedWrites,
     writer::WriterRegistry,
 };
 
@@ -67,6 +68,7 @@ pub struct Client {
     /// Cancels the background tasks when its last holder is dropped, without waiting for them.
     pub(crate) alive: Arc<DropGuard>,
     writers: Arc<WriterRegistry>,
+    shared_writes: Arc<SharedWrites>,
     read_time: TimeLimit,
 }
 

@@ -1,8 +1,8 @@
 //! Writing: batches, points, and the receipts that say where they are stored.
 //!
 //! [`Client::write`] writes a [`Batch`] and returns a [`Receipt`]. [`Client::write_lines`] takes
-//! line protocol. To write single points from many tasks, use a [`Writer`](crate::Writer), which
-//! makes the batches for you.
+//! line protocol. Small calls of many tasks share their requests and syncs. A
+//! [`Writer`](crate::Writer) takes single points without making you wait for each.
 //!
 //! A batch is filled with [points](Point), with lines ([`line::parse_into`]), or through a
 //! [`Layout`]. A layout is the fastest way, because its names and series are validated only once:
@@ -33,6 +33,7 @@
 // `dropped_fields` handle the rows that meet a deletion, and `refused` resends the valid rows of a
 // part that nodes refuse.
 // `new_fields` chooses the fields to register, and `metadata` creates them and the shard groups.
+// `shared` combines the first attempts of concurrent small calls.
 
 mod backpressure;
 mod budget;
@@ -55,6 +56,7 @@ mod retry;
 pub(crate) mod route;
 mod rows;
 mod sent;
+mod shared;
 pub(crate) mod target;
 
 #[doc(inline)]
@@ -66,14 +68,18 @@ pub use quorate_protocol::{
 };
 
 use self::call::WriteCoordinator;
-#[doc(hidden)]
-pub use self::conflict::TypeConflict;
 pub(crate) use self::{
     call::{WhenBudgetFull, interrupted, write},
     converged::{converged, live_replicas},
     resend::resend,
     rows::selection,
     sent::send,
+    shared::SharedWrites,
+};
+#[doc(hidden)]
+pub use self::{
+    conflict::TypeConflict,
+    shared::{MAX_CALL_BYTES, MAX_CALL_ROWS},
 };
 pub use self::{
     lines::{LineOptions, LinesReceipt},

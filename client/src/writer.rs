@@ -20,7 +20,6 @@ mod span;
 mod spooled;
 mod state;
 mod stats;
-mod together;
 mod writable;
 
 use std::{
@@ -53,12 +52,11 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     time::{Instant, timeout_at},
 };
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 use tracing::Instrument;
 pub use writable::Writable;
 
 use self::{
-    key::BatchingKey,
     open::{SendDelayGuard, linger, open},
     send::{BatchedPoints, PendingPush},
     shard_queue::ShardQueue,
@@ -351,19 +349,6 @@ impl fmt::Debug for Writer {
     }
 }
 
-/// A point, the channel for its result, and its share of the budget.
-type NewPoint<'p> = (&'p Point, oneshot::Sender<Result<Pushed, PushError>>, OwnedSemaphorePermit);
-
-/// The work that remains, outside the lock, after points were added to a batch.
-struct AfterPushWork {
-    count: usize,
-    jobs: Vec<BatchSendJob>,
-    must_open: bool,
-    /// Set if the batch is new and needs a timer for how long it may wait for more points. It has
-    /// the batch's key, its number, and a token that is cancelled when the batch has finished.
-    waiting: Option<(BatchingKey, u64, CancellationToken)>,
-}
-
 impl SharedWriterState {
     /// A point's share of the budget. It never exceeds the whole budget, so that a huge point does
     /// not wait forever.
@@ -409,58 +394,34 @@ impl SharedWriterState {
         // Read the map under the lock, so that a later push never uses an older map than an earlier
         // push.
         let key = state.key(&self.core.topology.map(), &self.target.database, policy, point, hash);
-        let added = self.enqueue(&mut state, key, begun, std::iter::once((point, done, share)));
-        drop(state);
-        self.finish_adding(added);
-        Ok(Pending(outcome))
-    }
-
-    /// Puts points into one batch. The caller releases the lock, and then calls
-    /// [`Self::finish_adding`].
-    fn enqueue<'p>(
-        self: &Arc<Self>,
-        state: &mut ShardQueues,
-        key: BatchingKey,
-        begun: Instant,
-        new_points: impl ExactSizeIterator<Item = NewPoint<'p>>,
-    ) -> AfterPushWork {
         let new = || {
             let ticket = self.core.versions.begin_batch(&self.target.database);
             BatchedPoints::new(Batch::new(), ticket, begun)
         };
-        let count = new_points.len();
-        let (points, number) = state.fill(key, count, new);
+        let (points, number) = state.fill(key, new);
         points.span.link_to_caller();
-        for (point, done, share) in new_points {
-            let (measurement, row) = points.batch.push_row(point);
-            let row = RowId { measurement: measurement as u32, row };
-            points.pushes.push(PendingPush { row, time: point.time(), done, share });
-        }
+        let (measurement, row) = points.batch.push_row(point);
+        let row = RowId { measurement: measurement as u32, row };
+        points.pushes.push(PendingPush { row, time: point.time(), done, share });
+
         state.filled(key, self.config.max_rows);
         let jobs = state.send(self, key);
         let must_open = state.must_open();
+        // A new batch that could not be sent at once needs a timer.
         let waiting = number.filter(|number| state.is_filling(key, *number));
-        let waiting = waiting.and_then(|number| Some((key, number, state.end(key, number)?)));
-        AfterPushWork { count, jobs, must_open, waiting }
-    }
+        let waiting = waiting.and_then(|number| Some((number, state.end(key, number)?)));
+        drop(state);
 
-    fn finish_adding(
-        self: &Arc<Self>,
-        AfterPushWork { count, jobs, must_open, waiting }: AfterPushWork,
-    ) {
         self.start(jobs);
         self.make_room(0);
         if must_open {
             self.spawn(open(SendDelayGuard::new(self)));
         }
-        if let Some((key, number, end)) = waiting {
+        if let Some((number, end)) = waiting {
             self.spawn(linger(SendDelayGuard::new(self), key, number, end));
         }
-        WriterCounters::add(
-            &self.counters.pushed,
-            "quorate_client_writer_points_total",
-            count as u64,
-        );
+        WriterCounters::add(&self.counters.pushed, "quorate_client_writer_points_total", 1);
+        Ok(Pending(outcome))
     }
 
     /// The error for a push into a writer that takes no more points.

@@ -131,6 +131,24 @@ proptest! {
     }
 
     #[test]
+    fn appended_batches_read_back_as_if_their_points_had_been_pushed(
+        pieces in prop::collection::vec(prop::collection::vec(point(), 1..12), 1..6),
+    ) {
+        let mut batch = Batch::new();
+        for piece in &pieces {
+            for measurement in batch_of(piece).measurements() {
+                let at = batch.append(measurement);
+                prop_assert_eq!(batch.measurements()[at].name(), measurement.name());
+            }
+        }
+
+        let points = pieces.concat();
+        prop_assert_eq!(batch.row_bytes(), batch_of(&points).row_bytes());
+        let part = encode_part(&batch, &HEADER, Selection::All, &id_of).unwrap();
+        prop_assert_eq!(read(&[part]), model(&points));
+    }
+
+    #[test]
     fn routing_splits_without_loss(points in prop::collection::vec(point(), 1..60)) {
         let batch = batch_of(&points);
         let mut selections = vec![vec![Vec::new(); batch.measurements().len()]; 3];

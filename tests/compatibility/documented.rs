@@ -71,5 +71,11 @@ fn every_released_setting_is_still_there() {
 
     let released = include_str!("../released/api/settings.txt").lines();
     let gone: Vec<_> = released.filter(is_gone).collect();
-    assert_eq!(gone, ["shard.aggregate_partials", "meta.lag_threshold"], "gone from the settings");
+    let removed = [
+        "shard.aggregate_partials",
+        "meta.lag_threshold",
+        "gateway_settings.shared_points",
+        "gateway_settings.shared_writers",
+    ];
+    assert_eq!(gone, removed, "gone from the settings");
 }

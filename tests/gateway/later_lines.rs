@@ -85,7 +85,7 @@ enum Way {
     Writer,
     /// The files in `refused/` are checked too.
     Spool,
-    /// A request that goes through the gateway's shared writer, because another one is under way.
+    /// A request that may share a part, because another one is under way.
     Shared,
     /// The same request without company.
     Lone,
@@ -197,8 +197,7 @@ impl Scene {
             fields.insert(format!("new{round}_{}", dice.below(3)), value());
         }
 
-        // A request with two types for a field does not go through the shared writer.
-        let is_mixed = || !matches!(way, Way::Shared | Way::Lone) && dice.below(2) == 0;
+        let is_mixed = || dice.below(2) == 0;
         let kind = if way == Way::Raised { 2 + dice.below(22) } else { dice.below(24) };
         match kind {
             0 => series += SERIES,

@@ -164,8 +164,7 @@ fn lines_that_are_not_utf8_are_refused_and_cost_no_other_its_place() {
 fn a_new_group_that_reaches_into_the_future_is_made_for_the_points_before_that() {
     real(async {
         let (cluster, last) = start_with_last_time().await;
-        let settings = [PATIENT, "shared_points = 0\n"].concat();
-        let gateway = GatewayProcess::narrow(&cluster, &settings).await;
+        let gateway = GatewayProcess::narrow(&cluster, PATIENT).await;
         let beyond = at(last + DAY);
         let near = at(last - DAY);
         let answer = write(gateway.addr(), &[beyond, near.clone()]).await;
@@ -182,22 +181,18 @@ fn a_time_too_far_in_the_future_costs_no_other_point_its_place() {
         let beyond = last + DAY;
         // The year 2200, for which there is no group.
         let far = 7_258_118_400 * SECOND;
-        let mut stored = BTreeSet::new();
-        for (round, settings) in (1_i64..).zip(["", "shared_points = 0\n"]) {
-            let gateway = GatewayProcess::narrow(&cluster, &[PATIENT, settings].concat()).await;
-            // Their group is there.
-            let first = at(near + 10 * round);
-            let answer = write(gateway.addr(), slice::from_ref(&first)).await;
-            assert_eq!(answer.status, 204, "{}", answer.text());
-            // One that needs a new group, too.
-            let good = [at(near + round), at(EPOCH - round * 52 * WEEK)];
-            let bad = [at(beyond + round), at(far + round)];
-            let answer = write(gateway.addr(), &[&bad[..], &good].concat()).await;
-            check_refusal(&answer, FUTURE, 2);
-            let named = format!("{} ns", far + round);
-            assert!(answer.error().contains(&named), "{}", answer.error());
-            stored.extend([first].into_iter().chain(good));
-        }
-        check_stored(&cluster, &stored).await;
+        let gateway = GatewayProcess::narrow(&cluster, PATIENT).await;
+        // Their group is there.
+        let first = at(near + 10);
+        let answer = write(gateway.addr(), slice::from_ref(&first)).await;
+        assert_eq!(answer.status, 204, "{}", answer.text());
+
+        // One that needs a new group, too.
+        let good = [at(near), at(EPOCH - 52 * WEEK)];
+        let bad = [at(beyond), at(far)];
+        let answer = write(gateway.addr(), &[&bad[..], &good].concat()).await;
+        check_refusal(&answer, FUTURE, 2);
+        assert!(answer.error().contains(&format!("{far} ns")), "{}", answer.error());
+        check_stored(&cluster, &[first].into_iter().chain(good).collect()).await;
     });
 }

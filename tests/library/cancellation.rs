@@ -102,7 +102,7 @@ enum Op {
     Change,
     Push,
     PushWrite,
-    PushTogether,
+    SharedWrites,
     Flush,
 }
 
@@ -127,7 +127,7 @@ const OPS: [Op; 22] = [
     Op::Change,
     Op::Push,
     Op::PushWrite,
-    Op::PushTogether,
+    Op::SharedWrites,
     Op::Flush,
 ];
 
@@ -280,12 +280,12 @@ impl Scene {
                     self.ack(point.time());
                 }
             }
-            Op::PushTogether => {
-                let pushed = self.writer.push_together(std::slice::from_ref(&point)).await;
-                for pending in pushed.unwrap_or_default() {
-                    if pending.await.is_ok() {
-                        self.ack(point.time());
-                    }
+            Op::SharedWrites => {
+                // The first call goes at once, and the others wait for its answer.
+                let options = options(Level::Quorum);
+                let write = || client.write("db", &batch, &options);
+                if tokio::join!(write(), write(), write()).2.is_ok() {
+                    self.ack(point.time());
                 }
             }
             Op::Flush => {

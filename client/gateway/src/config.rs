@@ -150,13 +150,6 @@ pub struct GatewayConfig {
     /// they are used up, requests wait for capacity until `timeout_ms`. A higher value bridges
     /// longer pauses of a node.
     pub budget_bytes: u32,
-    /// Requests with at most this many points share batches if they overlap. Default 200. Such
-    /// batches make many small senders cheap; a request with more points, or with more than 256
-    /// KiB, is a batch of its own.
-    pub shared_points: u32,
-    /// Combinations of database, policy and level whose small requests share batches. Default 64.
-    /// Requests of further ones are batches of their own.
-    pub shared_writers: u32,
     /// Bytes for the cache of the series of remote write and OTLP, and as many for the cache of
     /// line protocol. The gateway need not parse the labels of a cached series again. Each cache
     /// may also use what the other leaves free. Default: derived from `memory`. A series takes
@@ -228,8 +221,6 @@ impl Default for GatewayConfig {
             max_unpacked_bytes: 64 << 20,
             buffer_bytes: 96 << 20,
             budget_bytes: 32 << 20,
-            shared_points: 200,
-            shared_writers: 64,
             known_series_bytes: 64 << 20,
             known_series_copies: 0,
             known_series_wait_ms: 50,

@@ -60,14 +60,12 @@ pub(crate) struct SharedGatewayState {
 }
 
 impl SharedGatewayState {
-    /// Frees the caches and the writers that no request has used for a while. Runs until it is
-    /// dropped.
+    /// Frees the caches that no request has used for a while. Runs until it is dropped.
     pub(crate) async fn free_unused(&self) {
         loop {
             sleep(UNUSED_FOR / 4).await;
             self.known_series.free_unused();
             self.spare_batches.free_unused();
-            self.store.free_unused();
         }
     }
 

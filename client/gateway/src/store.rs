@@ -6,10 +6,8 @@
 //!
 //! Invariants: a request succeeds only when each of its points has reached the consistency level,
 //! or was refused permanently and is named in the response. If any point may still succeed, the
-//! whole request gets 503, and sending it again does not change stored points. A small request
-//! shares a batch through `shared_writers`, but only while another small request is in progress.
-//! Either way, each request gets its own outcome, with the same reasons. A database is reported as
-//! missing only after the map was confirmed to be current.
+//! whole request gets 503, and sending it again does not change stored points. A database is reported
+//! as missing only after the map was confirmed to be current.
 
 use std::time::Duration;
 
@@ -17,11 +15,10 @@ use quorate_client::{
     Batch, Client, Error, Level, Point, WriteOptions,
     admin::ClusterMap,
     error::{Code, Explanation, RowId, WriteError, WriteErrorKind},
-    write::{Receipt, Sent, Version},
+    write::{MAX_CALL_BYTES, MAX_CALL_ROWS, Receipt, Sent, Version},
 };
 use tokio::time::{Instant, timeout_at};
 
-use self::{shared_writers::SharedWriters, small_writes::SmallWrites};
 use crate::{
     access::audit::RequestAuthor,
     config::GatewayConfig,
@@ -38,29 +35,17 @@ pub(crate) mod known_series;
 mod reasons;
 pub(crate) mod series_cache_memory;
 pub(crate) mod series_index;
-mod shared_writers;
-mod small_writes;
 pub(crate) mod spare_batches;
 
 pub(crate) use reasons::{
     FieldTypeConflict, NumberedLine, ProvisionalFieldTypes, RejectedPoints, TargetPolicy, quoted,
 };
 
-/// The most bytes of a batch that is combined with other requests, however few points it has. Those
-/// requests would otherwise wait for its bytes.
-const SHARED_BYTES: usize = 256 << 10;
-/// The same limit for a batch's rows as single points, each of which has its own copy of the series
-/// key.
-const POINT_BYTES: usize = 2 * SHARED_BYTES;
-/// The default of `shared_points`, for estimates.
-const SHARED_ROWS: usize = 200;
-/// The memory in bytes of a measurement, a column, and a field of a single point, apart from names
-/// and values.
+/// The most points of a batch for which the response names each refused point.
+const MAX_NAMED_POINTS: usize = 200;
+/// The memory in bytes of a measurement and of a column, apart from names and values.
 const MEASUREMENT_BYTES: usize = 3 << 9;
 const COLUMN_BYTES: usize = 256;
-const FIELD_BYTES: usize = 72;
-/// The memory of a single point while it waits for its result, apart from its key and its fields.
-const PUSH_BYTES: usize = 384;
 /// InfluxDB's name for the policy that a new database has.
 pub(crate) const FIRST_POLICY: &str = "autogen";
 
@@ -97,10 +82,10 @@ pub(crate) struct BatchWriteOutcome {
     /// Points that have reached the level.
     pub(crate) stored: usize,
     pub(crate) rejected: RejectedPoints,
-    /// The row that caused the failure of [`ClusterStore::write_alone`], or else the row of its
+    /// The row that caused the failure of [`ClusterStore::write`], or else the row of its
     /// first reason.
     pub(crate) failed_row: Option<RowId>,
-    /// All rows that [`ClusterStore::write_alone`] has failed to write.
+    /// All rows that [`ClusterStore::write`] has failed to write.
     pub(crate) failed_rows: Vec<RowId>,
 }
 
@@ -118,15 +103,11 @@ impl BatchWriteOutcome {
     }
 }
 
-/// Why a batch is not shared with other requests.
-#[derive(Clone, Copy)]
-pub(crate) enum UnsharedReason {
-    /// The batch is small, but no other small write is in progress. Its refused points are reported
-    /// as if it were shared, so that the response does not depend on other senders.
-    ByChance,
-    /// The batch is large, or its order matters. A batch that has been sent before comes with its
-    /// version.
-    OnPurpose(Option<Version>),
+/// Which refused points of a batch the response names.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NamedPoints {
+    All,
+    FirstOfEachReason,
 }
 
 /// The endpoints' access to the cluster. Writes take a destination from [`Self::find`], and points
@@ -134,18 +115,11 @@ pub(crate) enum UnsharedReason {
 pub(crate) struct ClusterStore {
     client: Client,
     config: GatewayConfig,
-    writers: SharedWriters,
-    small_writes: SmallWrites,
 }
 
 impl ClusterStore {
-    pub(crate) fn new(client: Client, config: GatewayConfig) -> Self {
-        Self {
-            client,
-            config,
-            writers: SharedWriters::default(),
-            small_writes: SmallWrites::default(),
-        }
+    pub(crate) const fn new(client: Client, config: GatewayConfig) -> Self {
+        Self { client, config }
     }
 
     pub(crate) const fn client(&self) -> &Client {
@@ -194,9 +168,7 @@ impl ClusterStore {
         found
     }
 
-    /// Writes the last batch of a request. A small batch is combined with the points of concurrent
-    /// requests. No batch may follow it, because a shared writer assigns versions only when it
-    /// sends the points.
+    /// Writes the last batch of a request. If it is small, the response names each refused point.
     pub(crate) async fn write_last(
         &self,
         to: &WriteDestination,
@@ -204,20 +176,9 @@ impl ClusterStore {
         deadline: Instant,
         written: &mut BatchWriteOutcome,
     ) -> Result<(), HttpRefusal> {
-        let may_share = !to.awaits_live_replicas && is_small(batch, self.config.shared_points);
-        if may_share && !has_mixed_fields(batch) {
-            let write = self.small_writes.begin(to);
-            if write.is_lone {
-                return self
-                    .write_alone(to, batch, UnsharedReason::ByChance, deadline, written)
-                    .await;
-            }
-            if let Some(writer) = self.writers.get(&self.client, &self.config, to) {
-                return shared_writers::push(&self.client, &writer, to, batch, deadline, written)
-                    .await;
-            }
-        }
-        self.write_alone(to, batch, UnsharedReason::OnPurpose(None), deadline, written).await
+        let is_small = batch.rows() <= MAX_NAMED_POINTS;
+        let named = if is_small { NamedPoints::All } else { NamedPoints::FirstOfEachReason };
+        self.write_and_report(to, batch, None, named, deadline, written).await
     }
 
     /// Starts to write a batch that the caller wants to reuse at once. Failed rows are not retried.
@@ -231,20 +192,28 @@ impl ClusterStore {
         self.client.send(&to.database, batch, &options).await
     }
 
-    /// Writes a batch that is not shared with other requests.
-    pub(crate) async fn write_alone(
+    /// Writes a batch. One that has been sent before comes with its version.
+    pub(crate) async fn write(
         &self,
         to: &WriteDestination,
         batch: &Batch,
-        unshared: UnsharedReason,
+        version: Option<Version>,
         deadline: Instant,
         written: &mut BatchWriteOutcome,
     ) -> Result<(), HttpRefusal> {
-        let (version, as_if_shared) = match unshared {
-            UnsharedReason::ByChance => (None, true),
-            UnsharedReason::OnPurpose(version) => (version, false),
-        };
+        let named = NamedPoints::FirstOfEachReason;
+        self.write_and_report(to, batch, version, named, deadline, written).await
+    }
 
+    async fn write_and_report(
+        &self,
+        to: &WriteDestination,
+        batch: &Batch,
+        version: Option<Version>,
+        named: NamedPoints,
+        deadline: Instant,
+        written: &mut BatchWriteOutcome,
+    ) -> Result<(), HttpRefusal> {
         let time = deadline.saturating_duration_since(Instant::now());
         let options = WriteOptions { version, ..to.options(time) };
         let outcome = self.client.write(&to.database, batch, &options).await;
@@ -264,16 +233,17 @@ impl ClusterStore {
 
         // Each entry is a row to name in the response, the number of points that it stands for, and
         // its failure.
+        let names_all = named == NamedPoints::All;
         let mut named = Vec::new();
         for failed in error.failed.iter().filter(|failed| is_permanent(failed.code)) {
             // With any other code all rows have the same reason, so only the first row is named.
-            if as_if_shared || matches!(failed.code, Code::SeriesLimit | Code::FutureTime) {
+            if names_all || matches!(failed.code, Code::SeriesLimit | Code::FutureTime) {
                 named.extend(failed.rows.iter().map(|row| (row, 1, failed)));
             } else {
                 named.extend(failed.rows.first().map(|row| (row, failed.rows.len(), failed)));
             }
         }
-        if as_if_shared {
+        if names_all {
             named.sort_by_key(|(row, ..)| (row.measurement, row.row));
         } else {
             check_permanent(&error)?;
@@ -287,11 +257,6 @@ impl ClusterStore {
             });
         }
         check_permanent(&error)
-    }
-
-    /// Drops the shared writers that no request has used for a while.
-    pub(crate) fn free_unused(&self) {
-        self.writers.free_unused();
     }
 }
 
@@ -330,42 +295,11 @@ pub(crate) fn memory(batch: &Batch) -> usize {
     let measurements = batch.measurements();
     let columns: usize = measurements.iter().map(|measurement| measurement.columns().len()).sum();
     let values = batch.approximate_bytes();
-    // A small batch is copied into single points, and those into a shared batch.
-    let points = (values <= SHARED_BYTES).then(|| point_bytes(batch)).flatten();
-    let copies =
-        points.map_or(0, |bytes| bytes + values + PUSH_BYTES * batch.rows().min(SHARED_ROWS));
+    // The client may copy a small batch into a write that it shares with others.
+    let copy =
+        if batch.rows() <= MAX_CALL_ROWS { batch.row_bytes().min(MAX_CALL_BYTES) } else { 0 };
     // Tables that grow by doubling have spare capacity.
-    values + values / 4 + MEASUREMENT_BYTES * measurements.len() + COLUMN_BYTES * columns + copies
-}
-
-/// The memory of a batch's rows as single points, each with its own key. Returns `None` if that is
-/// too much to share.
-fn point_bytes(batch: &Batch) -> Option<usize> {
-    let mut bytes = 0;
-    for measurement in batch.measurements() {
-        let values: usize = measurement.columns().iter().map(|column| column.len()).sum();
-        bytes += FIELD_BYTES * values;
-        for (_, series, _) in measurement.rows() {
-            bytes += measurement.series_key(series).len();
-            if bytes > POINT_BYTES {
-                return None;
-            }
-        }
-    }
-    Some(bytes)
-}
-
-/// Whether a batch has two types for a field. The earlier line must then fix the type, and a writer
-/// keeps no order between the points of different shards.
-fn has_mixed_fields(batch: &Batch) -> bool {
-    batch.measurements().iter().any(|measurement| measurement.has_mixed_fields())
-}
-
-/// Whether a batch is small enough to share a writer with other requests.
-fn is_small(batch: &Batch, points: u32) -> bool {
-    batch.rows() <= points as usize
-        && batch.approximate_bytes() <= SHARED_BYTES
-        && point_bytes(batch).is_some()
+    values + values / 4 + MEASUREMENT_BYTES * measurements.len() + COLUMN_BYTES * columns + copy
 }
 
 fn refused(error: &Error) -> HttpRefusal {
@@ -377,16 +311,11 @@ pub(crate) fn check_permanent(error: &WriteError) -> Result<(), HttpRefusal> {
     let Some(failed) = error.failed.iter().find(|failed| !is_permanent(failed.code)) else {
         return Ok(());
     };
-    let text = explain(failed, &failed.advice());
-    Err(unavailable(text, error.kind() != WriteErrorKind::Definite))
-}
-
-/// The refusal of points that may still succeed.
-fn unavailable(mut text: String, may_be_stored: bool) -> HttpRefusal {
-    if may_be_stored {
+    let mut text = explain(failed, &failed.advice());
+    if error.kind() != WriteErrorKind::Definite {
         text.push_str("; points of this request may be stored all the same");
     }
-    HttpRefusal::temporary(text)
+    Err(HttpRefusal::temporary(text))
 }
 
 fn timed_out() -> HttpRefusal {
@@ -435,31 +364,6 @@ mod tests {
             awaits_live_replicas: false,
             convert_integers: true,
         }
-    }
-
-    #[test]
-    fn few_long_points_are_a_batch_of_their_own() {
-        let batch = |points: i64, bytes: usize| {
-            let mut batch = Batch::new();
-            for time in 0..points {
-                let point = Point::builder("log").tag("host", format!("h{time}"));
-                batch.push(&point.field("text", "x".repeat(bytes)).at(time).unwrap());
-            }
-            batch
-        };
-        assert!(is_small(&batch(200, 100), 200));
-        assert!(!is_small(&batch(201, 100), 200));
-        assert!(!is_small(&batch(100, 12_000), 200));
-    }
-
-    #[test]
-    fn many_points_of_one_long_series_are_not_copied_for_sharing() {
-        let mut batch = Batch::new();
-        let host = "h".repeat(30_000);
-        for time in 0..200 {
-            batch.push(&Point::builder("m").tag("host", &host).field("v", 1.0).at(time).unwrap());
-        }
-        assert!(batch.approximate_bytes() < SHARED_BYTES && !is_small(&batch, 200));
     }
 
     /// The lookup succeeds without asking a node.

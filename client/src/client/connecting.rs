@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::{Client, ClientBuilder};
 use crate::{
-    config::deadline_in, core::ClientCore, error::Error, read::run::TimeLimit,
+    config::deadline_in, core::ClientCore, error::Error, read::run::TimeLimit, write::SharedWrites,
     writer::WriterRegistry,
 };
 
@@ -22,7 +22,8 @@ impl Client {
     pub(super) fn new(core: Arc<ClientCore>) -> Self {
         let alive = Arc::new(core.cancel.clone().drop_guard());
         let writers = Arc::new(WriterRegistry::new(Arc::clone(&core), Arc::clone(&alive)));
-        Self { core, alive, writers, read_time: TimeLimit::None }
+        let shared_writes = Arc::new(SharedWrites::new(Arc::clone(&core)));
+        Self { core, alive, writers, shared_writes, read_time: TimeLimit::None }
     }
 
     /// Returns a builder for the settings of a client. [`ClientBuilder::connect`] then creates the

@@ -21,7 +21,8 @@ use crate::{
 /// # Writing
 impl Client {
     /// Writes a batch, and waits until every shard that it touches has reached the consistency
-    /// level.
+    /// level. Concurrent small calls with the same options are sent together, and each gets the
+    /// result of its own rows.
     ///
     /// ```no_run
     /// use std::time::SystemTime;
@@ -54,7 +55,7 @@ impl Client {
         batch: &Batch,
         options: &WriteOptions,
     ) -> Result<Receipt, WriteError> {
-        write::write(&self.core, database, batch, options, WhenBudgetFull::Wait).await
+        write::write(&self.shared_writes, database, batch, options, WhenBudgetFull::Wait).await
     }
 
     /// The default write options of this client.
@@ -80,7 +81,7 @@ impl Client {
         batch: &Batch,
         options: &WriteOptions,
     ) -> Result<Receipt, WriteError> {
-        write::write(&self.core, database, batch, options, WhenBudgetFull::Refuse).await
+        write::write(&self.shared_writes, database, batch, options, WhenBudgetFull::Refuse).await
     }
 
     /// Writes the valid lines of a text in line protocol, and reports the invalid ones with line,
@@ -114,7 +115,7 @@ impl Client {
         text: impl AsRef<[u8]>,
         options: &LineOptions,
     ) -> Result<LinesReceipt, LinesError> {
-        lines::write_lines(&self.core, database, text.as_ref(), options).await
+        lines::write_lines(&self.shared_writes, database, text.as_ref(), options).await
     }
 
     /// Starts a write, and returns as soon as the rows are encoded and on their way. The batch can
@@ -222,6 +223,7 @@ impl Client {
     pub async fn settle(&self, timeout: Duration) -> bool {
         let all = u32::try_from(self.core.config.budget_bytes).unwrap_or(u32::MAX);
         let everything = async {
+            self.shared_writes.flush().await;
             let _budget = self.core.budget.acquire_many(all).await;
             let _spare =
                 self.core.small_write_budget.acquire_many(self.core.config.spare_bytes()).await;

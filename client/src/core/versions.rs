@@ -11,6 +11,7 @@
 //!   is acknowledged. A later write of any client learns that version from a quorum, and takes a
 //!   higher one before it is acknowledged.
 //! - Of two writes of one client to one shard, the write that began later has the higher version.
+//!   A write that has collected rows counts as beginning with its last ones.
 //!   If this conflicts with the other rules, this rule takes precedence.
 //! - A version may be replaced if it is so far in the future that no node can have accepted it.
 //!   Once the clock is set back, the unfinished writes with such versions get new ones, in their
@@ -46,7 +47,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::renewal::VersionRenewal;
 use self::{
-    order::{DatabaseHash, WriteOrder, WriteOrigin},
+    order::{DatabaseHash, WriteOrder, WriteOrigin, WriteSource},
     reading::ClusterTimeReading,
 };
 use crate::{error::FailedRows, shard_versions::ResendVersions};
@@ -80,8 +81,7 @@ pub(crate) struct VersionAssigner {
 pub(crate) struct WriteOrderTicket {
     versions: Arc<VersionAssigner>,
     number: u64,
-    /// The database of the write, if it is known.
-    database: Option<DatabaseHash>,
+    source: WriteSource,
     /// Whether a deletion covers some rows of the write, and an attempt could not find out which.
     has_covered_rows: AtomicBool,
 }
@@ -102,20 +102,16 @@ impl WriteOrderTicket {
         self.versions.order.locked().send(self.number)
     }
 
-    /// Whether a `Writer` may add another point to the batch with this ticket. It may not once the
-    /// client has begun a write to the same database outside a `Writer`, such as `Client::write`.
-    /// That write's version must lie between the versions of the earlier and the later point.
-    pub(crate) fn takes_more(&self) -> bool {
-        let order = self.versions.order.locked();
-        self.database.is_some_and(|database| order.takes_more(self.number, database))
-    }
-
-    /// Gives a writer's unsent batch the version and the position of a write that begins now. This
-    /// is called when a point is added to the batch, because that point must win over all earlier
-    /// writes.
-    pub(crate) fn refresh(&mut self) {
+    /// Gives an unsent write the version and the position of a write that begins now. Call this
+    /// before you add rows to it, because they must win over all earlier writes.
+    ///
+    /// Returns false if the rows need a write of their own, because another kind of write to the
+    /// same database has begun. That write's version must lie between the earlier and later rows.
+    pub(crate) fn try_advance(&mut self) -> bool {
         let wall = self.versions.at(self.versions.wall_clock.wall_ns());
-        self.number = self.versions.order.locked().refresh(self.number, wall);
+        let advanced = self.versions.order.locked().advance(self.number, self.source, wall);
+        self.number = advanced.unwrap_or(self.number);
+        advanced.is_some()
     }
 
     /// Returns the final version of the write's rows in one shard, after they have reached their
@@ -289,26 +285,27 @@ impl VersionAssigner {
 
     /// Registers a write that begins now. Without a `database`, it may go to any.
     pub(crate) fn begin(self: &Arc<Self>, database: Option<&str>) -> WriteOrderTicket {
-        let database = database.map(DatabaseHash::of);
-        self.ticket(WriteOrigin::Direct(database), database)
+        self.ticket(WriteOrigin::Direct, database)
     }
 
     /// Registers a writer's batch, which can still receive more points.
     pub(crate) fn begin_batch(self: &Arc<Self>, database: &str) -> WriteOrderTicket {
-        self.ticket(WriteOrigin::Writer, Some(DatabaseHash::of(database)))
+        self.ticket(WriteOrigin::Writer, Some(database))
     }
 
-    fn ticket(
-        self: &Arc<Self>,
-        origin: WriteOrigin,
-        database: Option<DatabaseHash>,
-    ) -> WriteOrderTicket {
+    /// Registers a small call, which further calls may join.
+    pub(crate) fn begin_small_call(self: &Arc<Self>, database: &str) -> WriteOrderTicket {
+        self.ticket(WriteOrigin::SmallCall, Some(database))
+    }
+
+    fn ticket(self: &Arc<Self>, origin: WriteOrigin, database: Option<&str>) -> WriteOrderTicket {
+        let source = WriteSource { origin, database: database.map(DatabaseHash::of) };
         let wall = self.at(self.wall_clock.wall_ns());
-        let number = self.order.locked().begin(wall, origin);
+        let number = self.order.locked().begin(wall, source);
         WriteOrderTicket {
             versions: Arc::clone(self),
             number,
-            database,
+            source,
             has_covered_rows: AtomicBool::new(false),
         }
     }

@@ -3,7 +3,8 @@
 //! for each shard, and waits until every part has reached the consistency level.
 //!
 //! [`crate::write::encode`] makes the parts, [`crate::write::quorum`] decides whether one has
-//! reached its level, and [`crate::write::retry`] makes further attempts.
+//! reached its level, and [`crate::write::retry`] makes further attempts. Small calls may make
+//! their first attempt together ([`crate::write::shared`]).
 //!
 //! Invariants:
 //!
@@ -21,7 +22,7 @@ use quorate_protocol::{
     id::{DatabaseId, MetaIndex, PolicyId, Version},
     map::{ClusterMap, Database, Policy},
 };
-use tokio::time::Instant;
+use tokio::{sync::oneshot, time::Instant};
 use tracing::Instrument;
 
 use super::{
@@ -34,6 +35,7 @@ use super::{
     retry::WriteRetries,
     route::{FieldRules, RoutedRows, RowSelection, route},
     rows::{all_rows, row_ids, selection},
+    shared::{Admission, InFlightParts, SharedResult, SharedWrites},
 };
 use crate::{
     admin::PolicyOptions,
@@ -55,16 +57,30 @@ pub(crate) enum WhenBudgetFull {
 
 /// Writes a batch. The write gets its version here.
 pub(crate) async fn write(
-    core: &Arc<ClientCore>,
+    shared: &Arc<SharedWrites>,
     database: &str,
     batch: &Batch,
     options: &WriteOptions,
     when_full: WhenBudgetFull,
 ) -> Result<Receipt, WriteError> {
+    let core = &shared.core;
+    let admission = match when_full {
+        WhenBudgetFull::Wait => shared.admit(database, batch, options),
+        WhenBudgetFull::Refuse => None,
+    };
+
     let pending = PendingRows::all(options.version);
-    WriteCoordinator::new(core, database, batch, pending, options, when_full)
-        .reported(database, options)
-        .await
+    let mut coordinator =
+        WriteCoordinator::without_ticket(core, database, batch, pending, options, when_full);
+    match admission {
+        Some(Admission::First(ticket, parts)) => {
+            coordinator.ticket = Some(Arc::new(ticket));
+            coordinator.in_flight = Some(parts);
+        }
+        Some(Admission::Joined(result)) => coordinator.shared_result = Some(result),
+        None => coordinator.take_ticket(database),
+    }
+    coordinator.reported(database, options).await
 }
 
 /// The error of an attempt that was dropped because its client was closed.
@@ -110,6 +126,10 @@ pub(super) struct WriteCoordinator<'a> {
     /// Whether the write ends with this call, which makes its versions final. It is false for a
     /// `Writer`, which retries a batch with further calls that share one `ticket`.
     pub(super) ends_ticket: bool,
+    /// Set if later small calls wait for this call's first attempt.
+    in_flight: Option<InFlightParts>,
+    /// Set if a shared write makes this call's first attempt.
+    shared_result: Option<oneshot::Receiver<SharedResult>>,
     /// The dropped fields whose values this write leaves out.
     pub(super) dropped_fields: DroppedNames,
     convert_integers: bool,
@@ -123,6 +143,21 @@ pub(super) struct WriteCoordinator<'a> {
 
 impl<'a> WriteCoordinator<'a> {
     pub(super) fn new(
+        core: &'a Arc<ClientCore>,
+        database: &str,
+        batch: &'a Batch,
+        pending: PendingRows,
+        options: &WriteOptions,
+        when_full: WhenBudgetFull,
+    ) -> Self {
+        let mut coordinator =
+            Self::without_ticket(core, database, batch, pending, options, when_full);
+        coordinator.take_ticket(database);
+        coordinator
+    }
+
+    /// For a write that has its position among the client's writes from elsewhere.
+    pub(super) fn without_ticket(
         core: &'a Arc<ClientCore>,
         database: &str,
         batch: &'a Batch,
@@ -151,11 +186,10 @@ impl<'a> WriteCoordinator<'a> {
             version: pending.version.unwrap_or(Version(0)),
             is_version_fixed: pending.version.is_some(),
             latest_time: core.env.clock.wall_ns(),
-            ticket: pending
-                .version
-                .is_none()
-                .then(|| Arc::new(core.versions.begin(Some(database)))),
+            ticket: None,
             ends_ticket: true,
+            in_flight: None,
+            shared_result: None,
             dropped_fields: DroppedNames::default(),
             convert_integers: options.convert_integers,
             claim: None,
@@ -164,6 +198,12 @@ impl<'a> WriteCoordinator<'a> {
             }),
             outcomes: WriteOutcomes::default(),
             pending,
+        }
+    }
+
+    fn take_ticket(&mut self, database: &str) {
+        if !self.is_version_fixed {
+            self.ticket = Some(Arc::new(self.core.versions.begin(Some(database))));
         }
     }
 
@@ -188,6 +228,7 @@ impl<'a> WriteCoordinator<'a> {
         let index = loop {
             let only = self.pending.rows.take().map(|rows| selection(self.batch, rows.iter()));
             let index = self.attempt(database, policy, only.as_ref()).await;
+            self.in_flight = None;
             if !self.wait_for_retry().await {
                 break index;
             }
@@ -206,7 +247,11 @@ impl<'a> WriteCoordinator<'a> {
         policy: Option<&str>,
         only: Option<&RowSelection>,
     ) -> MetaIndex {
-        let Some((mut map, database, policy)) = self.start(database, policy, only).await else {
+        let started = match self.shared_result.take() {
+            Some(result) => self.start_shared(result, database, policy).await,
+            None => self.start(database, policy, only).await,
+        };
+        let Some((mut map, database, policy)) = started else {
             return self.core.topology.map().index;
         };
         // The loop terminates, because another round happens only if one more field was dropped or
@@ -271,7 +316,10 @@ impl<'a> WriteCoordinator<'a> {
     ) -> Result<(Arc<ClusterMap>, DatabaseId, PolicyId), Error> {
         self.core.reached(self.requirements.deadline).await?;
         let map = self.core.topology.map();
-        if let Ok((database, policy)) = find_policy(&map, database, policy) {
+        let find_ids = |map: &ClusterMap| {
+            find_policy(map, database, policy).map(|(database, policy)| (database.id, policy.id))
+        };
+        if let Ok((database, policy)) = find_ids(&map) {
             return Ok((map, database, policy));
         }
         self.recorder.add(|| Step::MapAsked);
@@ -283,7 +331,7 @@ impl<'a> WriteCoordinator<'a> {
             return Err(Error::refused(Code::Unavailable, why));
         }
         let map = self.create_database(map, database).await?;
-        let (database, policy) = find_policy(&map, database, policy)?;
+        let (database, policy) = find_ids(&map)?;
         Ok((map, database, policy))
     }
 
@@ -380,7 +428,7 @@ impl<'a> WriteCoordinator<'a> {
     /// Assigns the rows to shards, and fixes the write's version before any row is sent. Each node
     /// reports its highest version when the client connects. So a new client first waits until a
     /// quorum of the owners has reported.
-    async fn stamp_and_route(
+    pub(super) async fn stamp_and_route(
         &mut self,
         map: &ClusterMap,
         database: DatabaseId,
@@ -483,11 +531,11 @@ impl<'a> WriteCoordinator<'a> {
     }
 }
 
-fn find_policy(
-    map: &ClusterMap,
+pub(super) fn find_policy<'m>(
+    map: &'m ClusterMap,
     database: &str,
     policy: Option<&str>,
-) -> Result<(DatabaseId, PolicyId), Error> {
+) -> Result<(&'m Database, &'m Policy), Error> {
     let found: &Database = map.database_named(database).ok_or_else(|| {
         let advice = Advice::CreateDatabase(database.to_owned());
         Error::refused(
@@ -500,5 +548,5 @@ fn find_policy(
         let name = policy.unwrap_or("the default one");
         Error::refused(Code::PolicyNotFound, format!("{name:?} in database {database:?}"))
     })?;
-    Ok((found.id, policy.id))
+    Ok((found, policy))
 }

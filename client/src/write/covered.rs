@@ -59,7 +59,7 @@ pub(crate) struct CoveredRowsCollector {
 }
 
 /// A part in which a deletion covers some rows.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct CoveredPart {
     part: Bytes,
     rows: CoveredRows,

@@ -12,10 +12,9 @@ use quorate_protocol::{
     point::time::unix_ns,
 };
 
-use super::{WhenBudgetFull, write};
+use super::{SharedWrites, WhenBudgetFull, write};
 use crate::{
     config::{WriteOptions, setters},
-    core::ClientCore,
     error::LinesError,
     receipt::Receipt,
 };
@@ -70,17 +69,17 @@ pub struct LinesReceipt {
 /// Parses a text, and writes its valid lines as one batch.
 #[boxed]
 pub(crate) async fn write_lines(
-    core: &Arc<ClientCore>,
+    shared: &Arc<SharedWrites>,
     database: &str,
     text: &[u8],
     options: &LineOptions,
 ) -> Result<LinesReceipt, LinesError> {
-    let default_time = options.default_time.unwrap_or_else(|| core.stamp());
+    let default_time = options.default_time.unwrap_or_else(|| shared.core.stamp());
     let read = line::Options { precision: options.precision, default_time };
     let mut batch = Batch::new();
     let line::Outcome { lines, errors: rejected, .. } = line::parse_into(&mut batch, text, read);
     metrics::counter!("quorate_client_rejected_lines_total").increment(rejected.len() as u64);
-    match write(core, database, &batch, &options.write, WhenBudgetFull::Wait).await {
+    match write(shared, database, &batch, &options.write, WhenBudgetFull::Wait).await {
         Ok(receipt) => Ok(LinesReceipt { receipt, lines, rejected }),
         Err(write) => Err(LinesError { write, batch: Box::new(batch), lines, rejected }),
     }

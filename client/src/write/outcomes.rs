@@ -32,6 +32,17 @@ pub(super) struct StartedPart {
     pub(super) result: oneshot::Receiver<PartResult>,
 }
 
+impl StartedPart {
+    /// The record of a part whose result has already arrived.
+    pub(super) fn ended(rows: RowSelection, result: PartResult) -> Self {
+        let shard = result.receipt.shard;
+        let (answer, receiver) = oneshot::channel();
+        // This cannot fail, because the receiver is alive.
+        let _ = answer.send(result);
+        Self { shard, rows, dropped: Vec::new(), result: receiver }
+    }
+}
+
 /// A part that has reached its consistency level, although a deletion covers some of its values.
 pub(super) struct AcknowledgedPart {
     pub(super) receipt: PartReceipt,

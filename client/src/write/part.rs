@@ -83,7 +83,7 @@ pub(crate) struct WriteRequirements {
 }
 
 /// Why a part did not reach its level.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct PartFailure {
     pub(crate) code: Code,
     pub(crate) certainty: Certainty,
@@ -97,7 +97,7 @@ pub(crate) struct PartFailure {
 }
 
 /// The result of one part.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct PartResult {
     pub(crate) receipt: PartReceipt,
     pub(crate) failure: Option<PartFailure>,

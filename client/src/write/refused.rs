@@ -59,7 +59,7 @@ enum RowRefusalCause {
 pub(crate) struct RefusedRowsCollector(BTreeMap<NodeId, Option<RefusedRows>>);
 
 /// A part that has missed its level because of some of its rows.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct RefusedPart {
     part: Bytes,
     refusals_by_node: Vec<(NodeId, RefusedRows)>,

@@ -48,7 +48,7 @@ impl TargetDatabase {
         options: &WriteOptions,
         ticket: Option<&Arc<WriteOrderTicket>>,
     ) -> Result<Receipt, WriteError> {
-        let mut coordinator = WriteCoordinator::new(
+        let mut coordinator = WriteCoordinator::without_ticket(
             &self.core,
             &self.database,
             batch,

@@ -46,9 +46,9 @@ impl<B> Default for ShardQueue<B> {
 }
 
 impl<B> ShardQueue<B> {
-    /// Counts `rows` more rows for the open batch, creating it if needed. Returns the batch, and
+    /// Counts one more row for the open batch, creating it if needed. Returns the batch, and
     /// its number if it is new.
-    pub(super) fn fill(&mut self, rows: usize, new: impl FnOnce() -> B) -> (&mut B, Option<u64>) {
+    pub(super) fn fill(&mut self, new: impl FnOnce() -> B) -> (&mut B, Option<u64>) {
         let begun = self.filling.is_none().then(|| {
             self.last_batch_number += 1;
             self.last_batch_number
@@ -60,7 +60,7 @@ impl<B> ShardQueue<B> {
             rows: 0,
             linger_elapsed: false,
         });
-        filling.rows += rows;
+        filling.rows += 1;
         (&mut filling.batch, begun)
     }
 
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     fn push(shard_queue: &mut ShardQueue<Vec<u32>>, row: u32, max_rows: usize) -> Option<u64> {
-        let (batch, begun) = shard_queue.fill(1, Vec::new);
+        let (batch, begun) = shard_queue.fill(Vec::new);
         batch.push(row);
         shard_queue.filled(max_rows);
         begun

@@ -111,22 +111,17 @@ impl ShardQueues {
         })
     }
 
-    /// Counts `rows` more points for the open batch with this key. Returns the batch, and its
+    /// Counts one more point for the open batch with this key. Returns the batch, and its
     /// number if `new` has just created it.
     pub(super) fn fill(
         &mut self,
         key: BatchingKey,
-        rows: usize,
         new: impl FnOnce() -> BatchedPoints,
     ) -> (&mut BatchedPoints, Option<u64>) {
         if let Some(shard_queue) = self.shard_queues.get_mut(&key)
-            && let Some(points) = shard_queue.filling()
+            && shard_queue.filling().is_some_and(|points| !points.ticket.try_advance())
         {
-            if points.ticket.takes_more() {
-                points.ticket.refresh();
-            } else {
-                shard_queue.cut();
-            }
+            shard_queue.cut();
         }
         let begins =
             self.shard_queues.get(&key).is_none_or(|shard_queue| !shard_queue.is_filling(None));
@@ -135,7 +130,7 @@ impl ShardQueues {
                 self.shard_queues.iter_mut().filter(|(of, _)| of.is_known() != key.is_known());
             others.for_each(|(_, shard_queue)| shard_queue.freeze());
         }
-        let (points, begun) = self.shard_queues.entry(key).or_default().fill(rows, new);
+        let (points, begun) = self.shard_queues.entry(key).or_default().fill(new);
         if let Some(number) = begun {
             self.ends.insert((key, number), CancellationToken::new());
         }
@@ -317,7 +312,7 @@ mod tests {
     ) -> (BatchingKey, u64) {
         let key = state.key(map, "db", None, point, 0);
         let new = || BatchedPoints::new(Batch::new(), clock.begin_batch("db"), Instant::now());
-        let (points, _) = state.fill(key, 1, new);
+        let (points, _) = state.fill(key, new);
         (key, points.ticket.version().0)
     }
 

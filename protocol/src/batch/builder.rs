@@ -40,16 +40,21 @@ impl Batch {
         let series = measurement.series_by_key(point.key());
         let row = measurement.add_row(series, point.time());
         for (guess, (name, value)) in (0..).zip(point.fields()) {
-            let kind = value.field_type();
-            let column = measurement
-                .guess_column(ColumnRef(guess), name, kind)
-                .or_else(|| measurement.find_column(name, kind))
-                .unwrap_or_else(|| measurement.add_column(name, kind));
+            let column = measurement.column_for(ColumnRef(guess), name, value.field_type());
             // This cannot fail: the column has the value's type, and a point's values are valid.
             let set = measurement.set(row, column, value.clone());
             debug_assert!(set.is_ok());
         }
         (at, row.0)
+    }
+
+    /// Adds the rows of another batch's measurement behind the rows that this batch has of it.
+    /// Returns the measurement's index in this batch.
+    #[doc(hidden)]
+    pub fn append(&mut self, rows: &MeasurementBuilder) -> usize {
+        let at = self.measurement_at(rows.escaped_name());
+        self.measurements[at].append(rows);
+        at
     }
 
     /// Returns the builder for the measurement with this unescaped name, and creates it if
@@ -151,6 +156,14 @@ impl Batch {
     #[must_use]
     pub fn approximate_bytes(&self) -> usize {
         self.measurements.iter().map(MeasurementBuilder::approximate_bytes).sum()
+    }
+
+    /// The bytes of the rows' keys, times and values. Unlike [`Self::approximate_bytes`], this
+    /// leaves out what a reused batch keeps from its earlier rows.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn row_bytes(&self) -> usize {
+        self.measurements.iter().map(MeasurementBuilder::row_bytes).sum()
     }
 
     /// The measurement index, row index, series hash and time of every row. This is all that is

@@ -263,6 +263,18 @@ impl MeasurementBuilder {
         (column.kind == kind && column.name == name).then_some(guess)
     }
 
+    /// Finds or adds the column for a valid field name and a type. It tries `guess` first.
+    pub(super) fn column_for(
+        &mut self,
+        guess: ColumnRef,
+        name: &[u8],
+        kind: FieldType,
+    ) -> ColumnRef {
+        self.guess_column(guess, name, kind)
+            .or_else(|| self.find_column(name, kind))
+            .unwrap_or_else(|| self.add_column(name, kind))
+    }
+
     /// Adds a column. The name must be valid, and must not have a column of this type yet.
     pub(crate) fn add_column(&mut self, name: &[u8], kind: FieldType) -> ColumnRef {
         let (id, new) = self.fields.intern(name);
@@ -427,6 +439,32 @@ impl MeasurementBuilder {
         rows.map(move |(BatchRowKey { series, time }, fields)| {
             Point::from_row(Bytes::copy_from_slice(self.table.key(*series)), fields, *time)
         })
+    }
+
+    /// Adds the rows of the same measurement in another batch.
+    pub(super) fn append(&mut self, other: &Self) {
+        let first_row = u32::try_from(self.rows.len()).unwrap_or(u32::MAX);
+        for BatchRowKey { series, time } in &other.rows {
+            let series = self.series_by_key(other.table.key(*series));
+            self.add_row(series, *time);
+        }
+
+        for (guess, source) in (0..).zip(&other.columns).filter(|(_, source)| !source.is_empty()) {
+            let column = self.column_for(ColumnRef(guess), &source.name, source.kind);
+            let store = &mut self.columns[column.0 as usize].store;
+            for (row, value) in source.values() {
+                // This cannot fail, because the column has the value's type.
+                let set = store.set(first_row + row as u32, value.to_value());
+                debug_assert!(set.is_ok());
+            }
+        }
+        self.string_bytes += other.string_bytes;
+    }
+
+    pub(super) fn row_bytes(&self) -> usize {
+        let keys: usize = self.rows.iter().map(|row| self.table.key(row.series).len()).sum();
+        let values: usize = self.columns.iter().map(FieldColumn::len).sum();
+        keys + size_of::<u64>() * (self.rows.len() + values) + self.string_bytes
     }
 
     pub(super) fn clear_rows(&mut self) {

@@ -36,7 +36,7 @@ use crate::{
     access::{CallerIdentity, audit::RequestAuthor},
     http::refusal::HttpRefusal,
     shared::SharedGatewayState,
-    store::{self, BatchWriteOutcome, RejectedPoints, UnsharedReason, WriteDestination},
+    store::{self, BatchWriteOutcome, RejectedPoints, WriteDestination},
     write::{batching::BatchLimits, lines::point_without_time},
 };
 
@@ -255,7 +255,7 @@ impl ListenerDelivery {
         let deadline = Instant::now() + config.timeout();
         let author = RequestAuthor { caller: CallerIdentity::Anybody, address: self.addr };
         let to = store.find(self.to.clone(), &author, deadline).await?;
-        store.write_alone(&to, batch, UnsharedReason::OnPurpose(version), deadline, written).await
+        store.write(&to, batch, version, deadline, written).await
     }
 
     /// The cause of a failure, and the command that fixes it. A listener creates its database only

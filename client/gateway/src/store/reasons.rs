@@ -283,7 +283,7 @@ impl RejectedPoints {
     }
 
     /// Adds a point that is older than its policy's retention.
-    pub(crate) fn add_old(&mut self, time: i64) {
+    fn add_old(&mut self, time: i64) {
         self.old_is_early =
             time.abs() < WRONG_UNIT_BEFORE_NS && (self.expired_points == 0 || self.old_is_early);
         self.points += 1;

@@ -32,8 +32,7 @@ use crate::{
     http::{memory_budget::MemoryBudget, refusal::HttpRefusal},
     shared::SharedGatewayState,
     store::{
-        self, BatchWriteOutcome, UnsharedReason, WriteDestination, history::PlannedGroups,
-        spare_batches::BatchLoan,
+        self, BatchWriteOutcome, WriteDestination, history::PlannedGroups, spare_batches::BatchLoan,
     },
 };
 
@@ -190,15 +189,7 @@ impl<'a> BatchPipeline<'a> {
             let result = if is_last && version.is_none() {
                 store.write_last(to, &batch, deadline, &mut written).await
             } else {
-                store
-                    .write_alone(
-                        to,
-                        &batch,
-                        UnsharedReason::OnPurpose(version),
-                        deadline,
-                        &mut written,
-                    )
-                    .await
+                store.write(to, &batch, version, deadline, &mut written).await
             };
             match loan {
                 Some(loan) => loan.give_back(batch),

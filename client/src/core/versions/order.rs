@@ -25,7 +25,7 @@ use super::{
 };
 use crate::shard_versions::ShardVersions;
 
-/// A writer's batch normally gets a new version whenever a point is added. It keeps its version if
+/// An unsent write normally gets a new version whenever a row is added. It keeps its version if
 /// that is at most this many ns old, because no other write can have begun and been acknowledged in
 /// so short a time.
 const FRESH_VERSION_NS: u64 = 10_000;
@@ -43,13 +43,23 @@ impl DatabaseHash {
     }
 }
 
-/// Where a write comes from.
-#[derive(Clone, Copy)]
+/// Where a write comes from. Writers order their batches among themselves, and so do small calls.
+/// An unsent write of either kind takes no more rows once a write of another kind has begun.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum WriteOrigin {
     /// A `Writer`, which may add further points to the batch.
     Writer,
-    /// A *direct* write, such as a call of `Client::write`. Without a database, it may go to any.
-    Direct(Option<DatabaseHash>),
+    /// A small call of `Client::write`, which further calls may join.
+    SmallCall,
+    /// Any other write, or a deletion.
+    Direct,
+}
+
+/// The origin of a write, and its database. Without a database, the write may go to any.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct WriteSource {
+    pub(super) origin: WriteOrigin,
+    pub(super) database: Option<DatabaseHash>,
 }
 
 /// A write whose caller has no result yet.
@@ -70,9 +80,9 @@ pub(super) struct WriteOrder {
     tickets: u64,
     /// The ticket (write number) that follows the ticket of the latest write that was sent.
     first_unsent: u64,
-    /// For each database, the ticket number of its latest direct write. An entry stays while that
-    /// write or an earlier one is unfinished.
-    last_direct: BTreeMap<Option<DatabaseHash>, u64>,
+    /// For each source, the ticket number of its latest write. An entry stays while that write or
+    /// an earlier one is unfinished.
+    last_begun: BTreeMap<WriteSource, u64>,
     /// For each shard, the ticket number of the latest write whose version is final there. An entry
     /// stays while that write or an earlier one is unfinished.
     finished: BTreeMap<Option<ShardId>, u64>,
@@ -90,17 +100,15 @@ impl WriteOrder {
             open: BTreeMap::new(),
             tickets: 0,
             first_unsent: 0,
-            last_direct: BTreeMap::new(),
+            last_begun: BTreeMap::new(),
             finished: BTreeMap::new(),
         }
     }
 
     /// Opens a write, and returns its ticket.
-    pub(super) fn begin(&mut self, wall: u64, origin: WriteOrigin) -> u64 {
+    pub(super) fn begin(&mut self, wall: u64, source: WriteSource) -> u64 {
         let ticket = self.append(wall);
-        if let WriteOrigin::Direct(database) = origin {
-            self.last_direct.insert(database, ticket);
-        }
+        self.last_begun.insert(source, ticket);
         ticket
     }
 
@@ -189,7 +197,7 @@ impl WriteOrder {
         let oldest = self.open.first_key_value().map_or(u64::MAX, |(oldest, _)| *oldest);
         if ticket < oldest {
             self.finished.retain(|_, last| *last >= oldest);
-            self.last_direct.retain(|_, last| *last >= oldest);
+            self.last_begun.retain(|_, last| *last >= oldest);
         }
     }
 
@@ -206,22 +214,30 @@ impl WriteOrder {
         self.versions(ticket).filter(|versions| !versions.pinned_versions.is_empty())
     }
 
-    /// Whether no direct write that may go to `database` has begun since this open write.
-    pub(super) fn takes_more(&self, ticket: u64, database: DatabaseHash) -> bool {
-        let is_overtaken = |key| self.last_direct.get(&key).is_some_and(|last| *last > ticket);
-        !is_overtaken(Some(database)) && !is_overtaken(None)
-    }
+    /// Gives an unsent write the version and the position of a write that begins now, and returns
+    /// its new ticket. Returns `None` if that would take it past a write of another origin which
+    /// may go to the same database.
+    pub(super) fn advance(&mut self, ticket: u64, source: WriteSource, wall: u64) -> Option<u64> {
+        let origins = [WriteOrigin::Writer, WriteOrigin::SmallCall, WriteOrigin::Direct];
+        let others = origins.into_iter().filter(|origin| *origin != source.origin);
+        let mut rivals = others
+            .map(|origin| WriteSource { origin, ..source })
+            .chain([WriteSource { origin: WriteOrigin::Direct, database: None }]);
+        if rivals.any(|rival| self.last_begun.get(&rival).is_some_and(|last| *last > ticket)) {
+            return None;
+        }
 
-    /// Gives an unsent write the version and the position of a write that begins now. Returns its
-    /// new ticket.
-    pub(super) fn refresh(&mut self, ticket: u64, wall: u64) -> u64 {
+        // A small call must also win over the small calls that have just been sent.
+        let keeps_position = source.origin == WriteOrigin::Writer || ticket + 1 == self.tickets;
         let version = self.version(ticket, None);
-        if version > self.highest_adopted && wall <= version.0.saturating_add(FRESH_VERSION_NS) {
-            return ticket;
+        let is_fresh =
+            version > self.highest_adopted && wall <= version.0.saturating_add(FRESH_VERSION_NS);
+        if keeps_position && is_fresh {
+            return Some(ticket);
         }
 
         self.end(ticket);
-        self.append(wall)
+        Some(self.append(wall))
     }
 
     pub(super) fn send(&mut self, ticket: u64) -> Version {
@@ -302,7 +318,7 @@ mod tests {
     const SECOND: u64 = 1_000_000_000;
     const WALL: u64 = 1_000;
     const AHEAD: Version = Version(5_000);
-    const DIRECT: WriteOrigin = WriteOrigin::Direct(None);
+    const DIRECT: WriteSource = WriteSource { origin: WriteOrigin::Direct, database: None };
     const SHARDS: [ShardId; 2] = [ShardId(1), ShardId(2)];
 
     fn with_writes<const N: usize>() -> (WriteOrder, [u64; N]) {
@@ -342,37 +358,57 @@ mod tests {
         assert!(order.settle(first, SHARDS[0], AHEAD, WALL) < later);
     }
 
+    fn source(origin: WriteOrigin, database: &str) -> WriteSource {
+        WriteSource { origin, database: Some(DatabaseHash::of(database)) }
+    }
+
     #[test]
     fn a_batch_that_takes_a_point_moves_behind_what_was_written_meanwhile() {
+        let writer = source(WriteOrigin::Writer, "own");
         let mut order = WriteOrder::new(SECOND);
-        let batch = order.begin(WALL, WriteOrigin::Writer);
-        assert_eq!(order.refresh(batch, WALL + FRESH_VERSION_NS), batch);
+        let batch = order.begin(WALL, writer);
+        assert_eq!(order.advance(batch, writer, WALL + FRESH_VERSION_NS), Some(batch));
         order.observe(AHEAD, WALL);
-        let batch = order.refresh(batch, WALL);
+        let batch = order.advance(batch, writer, WALL).unwrap();
         assert!(order.version(batch, None) > AHEAD);
-        let batch = order.refresh(batch, SECOND);
+        let batch = order.advance(batch, writer, SECOND).unwrap();
         assert_eq!((order.version(batch, None), order.open.len()), (Version(SECOND), 1));
     }
 
     #[test]
-    fn only_a_direct_write_that_may_go_to_its_database_ends_a_batch() {
-        let [own, other] = ["own", "other"].map(DatabaseHash::of);
-        for (origin, takes_more) in [
-            (WriteOrigin::Writer, true),
-            (WriteOrigin::Direct(Some(other)), true),
-            (WriteOrigin::Direct(Some(own)), false),
-            (WriteOrigin::Direct(None), false),
-        ] {
-            let mut order = WriteOrder::new(SECOND);
-            let earlier = order.begin(WALL, WriteOrigin::Direct(Some(own)));
-            let batch = order.begin(WALL, WriteOrigin::Writer);
-            let later = order.begin(WALL, origin);
-            order.end(later);
-            order.end(earlier);
-            assert_eq!(order.takes_more(batch, own), takes_more);
+    fn a_shared_write_moves_behind_a_small_call_of_the_same_instant() {
+        let small = source(WriteOrigin::SmallCall, "own");
+        let mut order = WriteOrder::new(SECOND);
+        let shared = order.begin(WALL, small);
+        let alone = order.begin(WALL, small);
+        let shared = order.advance(shared, small, WALL).unwrap();
+        assert!(order.version(shared, None) > order.version(alone, None));
+    }
 
-            order.end(batch);
-            assert!(order.last_direct.is_empty());
+    #[test]
+    fn only_a_write_of_another_origin_that_may_go_to_its_database_ends_a_batch() {
+        use WriteOrigin::{Direct, SmallCall, Writer};
+        for (own, other) in [(Writer, SmallCall), (SmallCall, Writer)] {
+            for (later, takes_more) in [
+                (source(own, "own"), true),
+                (source(other, "other"), true),
+                (source(Direct, "other"), true),
+                (source(other, "own"), false),
+                (source(Direct, "own"), false),
+                (DIRECT, false),
+            ] {
+                let mut order = WriteOrder::new(SECOND);
+                let earlier = order.begin(WALL, source(Direct, "own"));
+                let batch = order.begin(WALL, source(own, "own"));
+                let later = order.begin(WALL, later);
+                order.end(later);
+                order.end(earlier);
+                let advanced = order.advance(batch, source(own, "own"), WALL);
+                assert_eq!(advanced.is_some(), takes_more);
+
+                order.end(advanced.unwrap_or(batch));
+                assert!(order.last_begun.is_empty());
+            }
         }
     }
 
