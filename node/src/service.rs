@@ -23,6 +23,7 @@ mod survey;
 mod times;
 mod tokens;
 pub(crate) mod turn;
+mod uncancelled;
 mod watch;
 mod write;
 
@@ -38,7 +39,7 @@ use quorate_protocol::{
     message::{
         Compare, Digest, Failure, Follow, Gather, Hints, List, ListUnion, Locate, Measure, MetaGet,
         MetaSync, MetaWatch, Ping, Probe, Pull, ReadImage, Repair, Scan, Select, Status, Survey,
-        Vitals,
+        Vitals, Write,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -223,6 +224,19 @@ impl Service for NodeService {
                 match body {
                     Ok((body, condition)) => services.follow(&peer, body, condition, reply).await,
                     Err(error) => reply.fail(malformed(&services, &error)).await,
+                }
+            });
+        }
+
+        // Writes get a small future too, because they are the most frequent requests.
+        if request.op == Write::OP {
+            return Box::pin(async move {
+                if let Some(refused) = refusal_for(&services, &peer, &request).await {
+                    return reply.fail(refused).await;
+                }
+                match services.live_write(&peer, request).await {
+                    Ok(frame) => reply.send_frame(frame).await,
+                    Err(failure) => reply.fail(failure).await,
                 }
             });
         }

@@ -19,6 +19,7 @@ mod handshake;
 mod open;
 mod reply;
 mod service;
+mod small_writes;
 mod stream;
 
 use std::{

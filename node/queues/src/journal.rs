@@ -222,7 +222,7 @@ impl Journal {
 
         let recovery = log.recover(recovered)?;
         log.publish();
-        let committer = Committer::start_in_place(log, executor, "journal", limits)
+        let committer = Committer::start(log, executor, "journal", limits)
             .map_err(|source| JournalOpenError::Io { path, source })?;
 
         let journal = Self {
@@ -243,8 +243,7 @@ impl Journal {
 
     /// Appends a batch, and returns once the batch is synced and the sink has received it. With
     /// [`Durability::Interval`], the batch may only be written and not yet synced. Dropping the
-    /// future does not cancel the append. On a runtime with several threads the commit may run
-    /// inside this call, which blocks the calling task.
+    /// future does not cancel the append.
     ///
     /// # Errors
     /// Returns a [`JournalError`]. [`JournalError::definite`] says whether the batch is certainly

@@ -19,12 +19,11 @@ use quorate_protocol::{
         HandOn, HintFate, HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join,
         KeepTurn, ListArrivedTimes, ListDefinitions, ListDeletions, ListDrops, ListMoves,
         ListNewDeletions, LoadRead, LossReported, MakeWish, Mark, MarkList, Marks, MetaExport,
-        MetaGet, MetaLog, MetaSync, OrderedWrite, Ping, Pong, Probe, Propose, RaftAppend,
-        RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted,
-        RaftVoters, RaftVoting, ReadCheckpoint, ReadClock, ReadHandover, ReadLoad, ReadTimes,
-        ReadVersion, Recheck, Recover, RecoverStep, Relay, Relayed, ReportLoss, Request,
-        SearchFields, ShardList, Shards, Span, Status, Survey, Surveyed, Tokens, Verify,
-        VersionRead, Write, WriteImage,
+        MetaGet, MetaLog, MetaSync, Ping, Pong, Probe, Propose, RaftAppend, RaftAppended,
+        RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters,
+        RaftVoting, ReadCheckpoint, ReadClock, ReadHandover, ReadLoad, ReadTimes, ReadVersion,
+        Recheck, Recover, RecoverStep, Relay, Relayed, ReportLoss, Request, SearchFields,
+        ShardList, Shards, Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead, WriteImage,
     },
 };
 
@@ -39,7 +38,7 @@ use crate::{
 };
 
 /// The encoded reply to a request, or why the request has failed.
-type DispatchResult = Result<Result<Frame, FrameError>, Failure>;
+pub(super) type DispatchResult = Result<Result<Frame, FrameError>, Failure>;
 
 /// Answers the ops that have a single reply. An op that changes the cluster is written to the audit
 /// log here, through an [`AuditEntry`].
@@ -100,18 +99,6 @@ pub(super) async fn dispatch(
             Ok((body, is_refusal)) => {
                 services.reports.add(peer.identity.name(), &body, is_refusal == Some(true));
                 encode::<ReportLoss>(Ok(without_payload(LossReported {})))
-            }
-            Err(error) => Err(malformed(&services, &error)),
-        },
-        Write::OP => match frame.message_with_more::<Write, bool>() {
-            Ok((body, is_ahead)) => {
-                let write = services.live_write(peer, body, is_ahead, payload);
-                match is_ahead {
-                    Some(_) => encode::<OrderedWrite>(write.await),
-                    None => encode::<Write>(
-                        write.await.map(|(answer, covered)| (answer.written, covered)),
-                    ),
-                }
             }
             Err(error) => Err(malformed(&services, &error)),
         },
@@ -355,7 +342,7 @@ const fn without_payload<T>(message: T) -> (T, Bytes) {
 
 /// Encodes a reply. It does not send it, so that the code for sending is compiled once, and not for
 /// each op.
-fn encode<R: Request>(result: Result<(R::Reply, Bytes), Failure>) -> DispatchResult {
+pub(super) fn encode<R: Request>(result: Result<(R::Reply, Bytes), Failure>) -> DispatchResult {
     result.map(|(message, payload)| Frame::new(0, &message, payload))
 }
 

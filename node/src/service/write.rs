@@ -15,17 +15,23 @@ use futures_util::FutureExt;
 use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
+    frame::Frame,
     id::{NodeId, Sequence, ShardId, Version},
     message::{
         Answer, Deliver, Delivered, Failure, HintAnswer, HintFate, HintFated, Mark, Marked,
-        OrderedWritten, RefusedRows, Write, Written,
+        OrderedWrite, OrderedWritten, RefusedRows, Write, Written,
     },
 };
 use quorate_transport::pool::PeerState;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::{NodeServices, dispatch::finish};
+use super::{
+    NodeServices,
+    dispatch::{DispatchResult, encode},
+    malformed,
+    uncancelled::Uncancelled,
+};
 use crate::{
     marks::{self, MarkReason},
     meta::unfinished_restore,
@@ -65,28 +71,28 @@ fn answer(metric: &'static str, result: Result<Sequence, BatchRefusal>) -> Answe
 }
 
 impl NodeServices {
-    /// Stores a client's batch, and lists its deleted and refused rows. `is_ahead` says whether the
-    /// client knows its version to be ahead of the clock, if it has said so. The work continues if
-    /// the client disconnects. Hints then stop waiting for space in their queue, because no budget
-    /// counts their bytes any more.
-    pub(crate) async fn live_write(
-        self: &Arc<Self>,
-        peer: &Peer,
-        request: Write,
-        is_ahead: Option<bool>,
-        payload: Bytes,
-    ) -> Result<(OrderedWritten, Bytes), Failure> {
+    /// Answers a `Write`. The work continues if the client disconnects. Hints then stop waiting for
+    /// space in their queue, because no budget counts their bytes any more.
+    pub(super) async fn live_write(self: &Arc<Self>, peer: &Peer, frame: Frame) -> DispatchResult {
+        // The client may say whether it knows its version to be ahead of the clock.
+        let (request, is_ahead) =
+            frame.message_with_more::<Write, bool>().map_err(|error| malformed(self, &error))?;
         if let Some(why) = self.membership.superseded().or_else(|| self.membership.replaced()) {
             return Err(self.cx.failure(Code::Unavailable, why));
         }
+
         let services = Arc::clone(self);
         let session = peer.session;
+        let payload = frame.payload;
         let gone = CancellationToken::new();
         let _waiting = gone.clone().drop_guard();
         let write = async move { services.write(session, request, is_ahead, payload, &gone).await };
-        // The state of a write is large, and spawning would copy it several times.
-        let task = self.cx.tasks.spawn(write.boxed());
-        finish(self, task).await.map(|(answer, _)| answer)
+        let written = Uncancelled::new(&self.cx.tasks, write.boxed()).await;
+
+        match is_ahead {
+            Some(_) => encode::<OrderedWrite>(written),
+            None => encode::<Write>(written.map(|(answer, covered)| (answer.written, covered))),
+        }
     }
 
     /// Checks a live write, tracks its version, and stores its copy and hints. The answer has the
@@ -232,8 +238,6 @@ impl NodeServices {
             answers
         };
 
-        // The hints go first, because they only queue their work, while the copy may be committed
-        // on this thread.
         let (mut hints, (copy, buffered)) = tokio::join!(hints, copy);
         if copy.as_ref().is_some_and(|copy| copy.error.is_none()) {
             // Mark again, because a comparison may have ended the mark before the copy was stored.

@@ -25,6 +25,7 @@ use super::{
     PeerSession, ReplySink, access, count_denied,
     open::{OpenRequest, OutgoingFrame, OverloadReason},
     reply::failure,
+    small_writes::{SmallWrites, is_small_write},
 };
 use crate::{
     context::author,
@@ -57,6 +58,7 @@ pub(super) fn spawn(session: &Arc<PeerSession>, writer: FrameWriter, reader: Fra
         sweep_at: SWEEP_THRESHOLD,
         partial: None,
         class: Some(class),
+        small_writes: SmallWrites::default(),
     };
 
     session.streams.spawn(async move {
@@ -125,6 +127,7 @@ struct RequestStream {
     /// Sends the class of the stream's first request to the writing task, which sets the stream's
     /// priority from it.
     class: Option<tokio::sync::oneshot::Sender<Class>>,
+    small_writes: SmallWrites,
 }
 
 impl RequestStream {
@@ -361,7 +364,7 @@ impl RequestStream {
         }
     }
 
-    /// Spawns the handler of an admitted request. A client's query first waits for a permit.
+    /// Starts the handler of an admitted request. A client's query first waits for a permit.
     fn start(&mut self, request: Frame, open: Arc<OpenRequest>) {
         let cancel = CancellationToken::new();
         let gone = self.gone.clone();
@@ -371,6 +374,7 @@ impl RequestStream {
         let permit = (is_query(request.op) && self.session.is_counted())
             .then(|| session.quotas.queries.clone());
 
+        let is_small_write = is_small_write(&request);
         let author = author::of_request(&session.author, &request);
         let work = session.shared.service.call(Arc::clone(&session.peer), request, sink);
         let waiting = Arc::clone(&open);
@@ -381,7 +385,7 @@ impl RequestStream {
             author.scope(work).await;
         };
 
-        session.requests.spawn(async move {
+        let handler = async move {
             let last = tokio::select! {
                 biased;
                 // The stream is closing, so no answer is sent. The request may already have taken
@@ -393,7 +397,13 @@ impl RequestStream {
             if !open.is_answered() {
                 open.fail(&last).await;
             }
-        });
+        };
+
+        if is_small_write {
+            self.small_writes.start(&session.requests, Box::pin(handler));
+        } else {
+            session.requests.spawn(handler);
+        }
     }
 }
 

@@ -5,11 +5,10 @@
 //! one after another, in the order of submission. The queue is bounded in bytes. Closing commits
 //! everything that was submitted before.
 //!
-//! The log runs on its own thread, so that the disk never blocks the runtime. When the log is idle,
-//! it may run in the caller instead, which saves waking two threads. The runtime first moves that
-//! thread's other tasks to other threads. In simulations the log always runs in the caller, so that
-//! virtual time cannot jump past disk work. The journal, the hint queues and the repair marks use
-//! this module.
+//! The log runs on its own thread, so that the disk never blocks the runtime. The first caller of a
+//! group yields before it wakes that thread, so that the items of the other ready tasks join it. In
+//! simulations the log runs in the caller, so that virtual time cannot jump past disk work. The
+//! journal, the hint queues and the repair marks use this module.
 //!
 //! When no further group follows a sync, the thread tells the log to write a proof, which records
 //! that the sync completed. While groups keep coming, the thread only checks the clock for this,
@@ -18,16 +17,15 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::mem;
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::Instant;
 
 use quorate_memory::{MutexExt, ignore_poison};
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, oneshot, watch};
 
 use crate::executor::Executor;
-use crate::proof::PAUSE;
 
 /// What a committer runs: the state behind a group commit.
 pub trait Log: Send + 'static {
@@ -113,20 +111,15 @@ struct CommitThreadHandle<L: Log> {
 /// What callers and the thread share.
 struct SharedCommitQueue<L: Log> {
     state: Mutex<CommitState<L>>,
-    /// Wakes the thread when there is work and no caller is committing it.
     work_available: Condvar,
     group_bytes: usize,
-    /// Whether a caller may commit itself.
-    in_place: bool,
 }
 
 struct CommitState<L: Log> {
     jobs: VecDeque<CommitJob<L>>,
-    /// `None` during a commit, and after closing.
-    log: Option<L>,
     stopping: bool,
-    /// Whether the thread waits without a timer, so that it must be woken when a proof becomes due.
-    is_asleep: bool,
+    /// Whether the thread waits for work, and no caller is about to wake it.
+    must_wake: bool,
     /// The log panicked.
     log_panicked: bool,
 }
@@ -138,55 +131,33 @@ fn units(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(PERMIT_BYTES)).unwrap_or(u32::MAX >> 4).clamp(1, u32::MAX >> 4)
 }
 
-/// Whether this thread may block, which needs a runtime that can move its other tasks to another
-/// thread.
-fn may_block() -> bool {
-    Handle::try_current().is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread)
-}
-
 impl<L: Log> Committer<L> {
     /// Starts committing; `name` names the thread.
     ///
     /// # Errors
     /// If the thread cannot be started.
     pub fn start(log: L, executor: Executor, name: &str, limits: Limits) -> io::Result<Self> {
-        Self::launch(log, executor, name, limits, false)
-    }
-
-    /// As [`start`](Self::start), but a caller that submits while the committer is idle commits on
-    /// its own thread. This is fastest for a single caller, but it blocks a thread of the runtime,
-    /// and the rest of the caller's task, meanwhile.
-    ///
-    /// # Errors
-    /// As [`start`](Self::start).
-    pub fn start_in_place(log: L, executor: Executor, name: &str, l: Limits) -> io::Result<Self> {
-        Self::launch(log, executor, name, l, true)
-    }
-
-    fn launch(log: L, executor: Executor, name: &str, l: Limits, here: bool) -> io::Result<Self> {
         if executor == Executor::Inline {
             return Ok(Self { mode: CommitMode::Inline(Mutex::new(Some(log))) });
         }
         let state = CommitState {
             jobs: VecDeque::new(),
-            log: Some(log),
             stopping: false,
-            is_asleep: false,
+            must_wake: false,
             log_panicked: false,
         };
         let shared = Arc::new(SharedCommitQueue {
             state: Mutex::new(state),
             work_available: Condvar::new(),
-            group_bytes: l.group_bytes,
-            in_place: here,
+            group_bytes: limits.group_bytes,
         });
         let (alive, gone) = watch::channel(());
         let work = Arc::clone(&shared);
         thread::Builder::new().name(name.to_owned()).spawn(move || {
             let _alive = alive;
-            work.work();
+            work.work(log);
         })?;
-        let units = units(l.queue_bytes);
+        let units = units(limits.queue_bytes);
         let room = Arc::new(Semaphore::new(units as usize));
         Ok(Self {
             mode: CommitMode::Thread(CommitThreadHandle {
@@ -300,8 +271,8 @@ impl<L: Log> CommitThreadHandle<L> {
         room: OwnedSemaphorePermit,
     ) -> Result<L::Output, SubmitError> {
         let (reply, outcome) = oneshot::channel();
-        if let Some(round) = self.shared.enqueue(CommitJob { item, bytes, reply, room })? {
-            tokio::task::block_in_place(|| round.commit());
+        if let Some(_wake) = self.shared.enqueue(CommitJob { item, bytes, reply, room })? {
+            tokio::task::yield_now().await;
         }
         outcome.await.map_err(|_| SubmitError::Died)
     }
@@ -322,9 +293,18 @@ impl<L: Log> Drop for Committer<L> {
     }
 }
 
+/// Wakes the thread when it is dropped, so also if the caller is cancelled while it yields.
+struct WakeOnDrop<'a>(&'a Condvar);
+
+impl Drop for WakeOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.notify_one();
+    }
+}
+
 impl<L: Log> SharedCommitQueue<L> {
-    /// Queues a job. Returns the turn to commit, if it is free and the caller may take it.
-    fn enqueue(&self, job: CommitJob<L>) -> Result<Option<CommitGuard<'_, L>>, SubmitError> {
+    /// Queues a job. Returns a guard if this caller must wake the thread.
+    fn enqueue(&self, job: CommitJob<L>) -> Result<Option<WakeOnDrop<'_>>, SubmitError> {
         let mut state = self.state.locked();
         if state.log_panicked {
             return Err(SubmitError::Died);
@@ -333,126 +313,72 @@ impl<L: Log> SharedCommitQueue<L> {
             return Err(SubmitError::Closed);
         }
         state.jobs.push_back(job);
-        if state.log.is_none() {
-            return Ok(None);
-        }
-        if self.in_place && may_block() {
-            return Ok(self.round(&mut state));
-        }
-        self.work_available.notify_one();
-        Ok(None)
+        Ok(mem::take(&mut state.must_wake).then(|| WakeOnDrop(&self.work_available)))
     }
 
-    /// The log and the next group, if both are there.
-    fn round(&self, state: &mut CommitState<L>) -> Option<CommitGuard<'_, L>> {
-        let first = state.jobs.front()?;
-        let mut count = 1;
-        let mut bytes = first.bytes;
-        while bytes < self.group_bytes
-            && let Some(job) = state.jobs.get(count)
-        {
-            bytes = bytes.saturating_add(job.bytes);
-            count += 1;
-        }
-        let log = state.log.take()?;
-        Some(CommitGuard {
-            shared: self,
-            log: Some(log),
-            jobs: state.jobs.drain(..count).collect(),
-        })
-    }
-
-    /// The thread's loop: commits queued items whenever no caller is committing.
-    fn work(&self) {
+    /// The thread's loop.
+    fn work(&self, mut log: L) {
+        let _failure = FailOnPanic(self);
         let mut state = self.state.locked();
         loop {
-            if state.log_panicked {
-                return;
-            }
-
-            // A caller that is committing has the log, and its sync is due no sooner than this.
-            let due = state.log.as_ref().map_or(Some(Instant::now() + PAUSE), Log::proof_due);
-            let left = due.map(|due| due.saturating_duration_since(Instant::now()));
-            if left.is_some_and(|left| left.is_zero())
-                && let Some(log) = state.log.take()
-            {
+            let left = log.proof_due().map(|due| due.saturating_duration_since(Instant::now()));
+            if left.is_some_and(|left| left.is_zero()) {
                 drop(state);
-                CommitGuard { shared: self, log: Some(log), jobs: Vec::new() }.prove();
+                log.prove();
                 state = self.state.locked();
-            } else if let Some(round) = self.round(&mut state) {
+            } else if !state.jobs.is_empty() {
+                let group = self.next_group(&mut state);
                 drop(state);
-                round.commit();
+                commit(&mut log, group);
                 state = self.state.locked();
-            } else if state.stopping
-                && let Some(mut log) = state.log.take()
-            {
+            } else if state.stopping {
                 drop(state);
                 return log.close();
-            } else if let Some(left) = left {
-                (state, _) = ignore_poison(self.work_available.wait_timeout(state, left));
             } else {
-                state.is_asleep = true;
-                state = ignore_poison(self.work_available.wait(state));
-                state.is_asleep = false;
+                state.must_wake = true;
+                state = match left {
+                    Some(left) => ignore_poison(self.work_available.wait_timeout(state, left)).0,
+                    None => ignore_poison(self.work_available.wait(state)),
+                };
+                state.must_wake = false;
             }
         }
     }
-}
 
-/// The right to commit: one at a time.
-struct CommitGuard<'a, L: Log> {
-    shared: &'a SharedCommitQueue<L>,
-    /// Back in the shared state at the end, unless committing has panicked.
-    log: Option<L>,
-    jobs: Vec<CommitJob<L>>,
-}
-
-impl<L: Log> CommitGuard<'_, L> {
-    /// Commits the group, gives the log back and answers. Items that arrived meanwhile are left to
-    /// the thread, so that the caller can return with its answer.
-    fn commit(mut self) {
-        let mut waiting = Vec::with_capacity(self.jobs.len());
-        let mut group = Vec::with_capacity(self.jobs.len());
-        for job in self.jobs.drain(..) {
-            group.push(job.item);
-            waiting.push((job.reply, job.room));
+    fn next_group(&self, state: &mut CommitState<L>) -> Vec<CommitJob<L>> {
+        let mut group = Vec::new();
+        let mut bytes = 0_usize;
+        while (group.is_empty() || bytes < self.group_bytes)
+            && let Some(job) = state.jobs.pop_front()
+        {
+            bytes = bytes.saturating_add(job.bytes);
+            group.push(job);
         }
-        let Some(mut log) = self.log.take() else { return };
-        let outputs = log.commit(group);
-        self.log = Some(log);
-        drop(self);
-        for ((reply, _room), output) in waiting.into_iter().zip(outputs) {
-            // The caller may have gone away; its item is committed all the same.
-            let _ = reply.send(output);
-        }
-    }
-
-    fn prove(mut self) {
-        let Some(mut log) = self.log.take() else { return };
-        log.prove();
-        self.log = Some(log);
+        group
     }
 }
 
-impl<L: Log> Drop for CommitGuard<'_, L> {
+/// Commits a group, and answers its callers.
+fn commit<L: Log>(log: &mut L, group: Vec<CommitJob<L>>) {
+    let (items, waiting): (Vec<_>, Vec<_>) =
+        group.into_iter().map(|job| (job.item, (job.reply, job.room))).unzip();
+    for ((reply, _room), output) in waiting.into_iter().zip(log.commit(items)) {
+        // The caller may have gone away; its item is committed all the same.
+        let _ = reply.send(output);
+    }
+}
+
+/// Fails the waiting and all later callers if the log panics.
+struct FailOnPanic<'a, L: Log>(&'a SharedCommitQueue<L>);
+
+impl<L: Log> Drop for FailOnPanic<'_, L> {
     fn drop(&mut self) {
-        let mut state = self.shared.state.locked();
-        match self.log.take() {
-            Some(log) => {
-                let needs_timer = state.is_asleep && log.proof_due().is_some();
-                state.log = Some(log);
-                if state.jobs.is_empty() && !state.stopping && !needs_timer {
-                    return;
-                }
-            }
-            None => {
-                // Waiting callers notice because their reply channels are dropped.
-                state.log_panicked = true;
-                state.jobs.clear();
-            }
+        if thread::panicking() {
+            let mut state = self.0.state.locked();
+            state.log_panicked = true;
+            // Waiting callers notice because their reply channels are dropped.
+            state.jobs.clear();
         }
-        drop(state);
-        self.shared.work_available.notify_one();
     }
 }
 

@@ -18,17 +18,15 @@ use tokio::sync::{Semaphore, oneshot};
 const IDLE_RELEASE_DELAY: Duration = Duration::from_secs(3);
 
 /// The jobs that may have one of tokio's 512 blocking threads. A hung disk keeps every thread that
-/// it gets, even if the caller has gone. The runtime needs the rest to replace a thread that
-/// commits in place, and a gateway to unpack bodies.
+/// it gets, even if the caller has gone. A gateway needs the rest to unpack bodies.
 static THREADS: Semaphore = Semaphore::const_new(384);
 
 /// Where blocking work runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Executor {
     /// On other threads, which is the normal choice. The journal and the hint queues each commit on
-    /// a dedicated thread. An idle journal also commits in the calling task, if the runtime has
-    /// another thread to continue on. Compaction runs on low-priority threads, and everything else
-    /// on tokio's blocking threads.
+    /// a dedicated thread. Compaction runs on low-priority threads, and everything else on tokio's
+    /// blocking threads.
     #[default]
     Thread,
     /// In the task that asks, one item at a time: for simulations under a paused clock, which other

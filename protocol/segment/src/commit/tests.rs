@@ -1,6 +1,9 @@
 //! Groups, bounds, closing and dying, on a thread and in the caller.
 
-use std::sync::mpsc;
+use std::{
+    sync::mpsc,
+    task::{Context, Waker},
+};
 
 use super::*;
 
@@ -94,35 +97,46 @@ async fn an_unwanted_item_is_committed_only_if_it_need_not_wait_for_room() {
 
 type Commits = Vec<(thread::ThreadId, Vec<u64>)>;
 
-/// Which threads have committed, and what.
-struct Threads(Arc<Mutex<Commits>>);
+/// Remembers each group.
+struct Groups(Arc<Mutex<Vec<Vec<u64>>>>);
 
-impl Log for Threads {
+impl Log for Groups {
     type Item = u64;
     type Output = u64;
 
     fn commit(&mut self, group: Vec<u64>) -> Vec<u64> {
         let mut seen = self.0.lock().unwrap();
-        seen.push((thread::current().id(), group.clone()));
+        seen.push(group.clone());
         group
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_caller_commits_in_its_own_thread_and_many_keep_their_order() {
-    let seen = Arc::new(Mutex::new(Vec::new()));
-    let log = Threads(Arc::clone(&seen));
-    let committer = Committer::start_in_place(log, Executor::Thread, "threads", LIMITS).unwrap();
-    let committer = Arc::new(committer);
+#[tokio::test]
+async fn a_caller_that_is_dropped_before_it_wakes_the_thread_holds_up_no_other() {
+    let log = Groups(Arc::default());
+    let seen = Arc::clone(&log.0);
+    let committer = Committer::start(log, Executor::Thread, "groups", LIMITS).unwrap();
+    let CommitMode::Thread(front) = &committer.mode else { panic!("no thread") };
+    while !front.shared.state.locked().must_wake {
+        thread::yield_now();
+    }
 
-    let one = Arc::clone(&committer);
-    let here = tokio::spawn(async move {
-        let before = thread::current().id();
-        one.submit(0, 1).await.unwrap();
-        before
-    });
-    let here = here.await.unwrap();
-    assert_eq!(*seen.lock().unwrap(), [(here, vec![0])]);
+    let mut first = Box::pin(committer.submit(1, 1));
+    let mut second = Box::pin(committer.submit(2, 1));
+    let mut context = Context::from_waker(Waker::noop());
+    assert!(first.as_mut().poll(&mut context).is_pending());
+    assert!(second.as_mut().poll(&mut context).is_pending());
+    drop(first);
+
+    assert_eq!(second.await, Ok(2));
+    assert_eq!(*seen.lock().unwrap(), [[1, 2]]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_callers_keep_their_order() {
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let log = Groups(Arc::clone(&seen));
+    let committer = Arc::new(Committer::start(log, Executor::Thread, "groups", LIMITS).unwrap());
 
     let tasks: Vec<_> = (0..8)
         .map(|task| {
@@ -141,25 +155,12 @@ async fn one_caller_commits_in_its_own_thread_and_many_keep_their_order() {
     committer.close().await;
 
     let seen = seen.lock().unwrap();
-    let items: Vec<u64> = seen.iter().flat_map(|(_, group)| group.clone()).skip(1).collect();
+    let items: Vec<u64> = seen.concat();
     assert_eq!(items.len(), 1600);
     for task in 0..8 {
         let of_task = items.iter().filter(|item| **item / 1000 == task);
         assert!(of_task.is_sorted(), "task {task}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_that_panics_in_its_caller_is_dead_for_all() {
-    let (open, gate) = mpsc::channel::<()>();
-    drop(open);
-    let log = Sums { groups: Arc::default(), gate };
-    let committer = Committer::start_in_place(log, Executor::Thread, "sums", LIMITS).unwrap();
-    let committer = Arc::new(committer);
-    let dying = Arc::clone(&committer);
-    assert!(tokio::spawn(async move { dying.submit(u64::MAX, 1).await }).await.is_err());
-    assert_eq!(committer.submit(1, 1).await, Err(SubmitError::Died));
-    committer.close().await;
 }
 
 #[tokio::test]
