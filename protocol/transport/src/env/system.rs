@@ -64,7 +64,10 @@ impl Entropy for SystemEntropy {
         reason = "a system without randomness cannot do TLS either; there is nothing to go on with"
     )]
     fn next_u64(&self) -> u64 {
-        getrandom::u64().expect("the system's random number generator works")
+        // This generator makes no system call, and takes a new seed after a fork.
+        let mut bytes = [0; 8];
+        aws_lc_rs::rand::fill(&mut bytes).expect("the system's random number generator works");
+        u64::from_le_bytes(bytes)
     }
 }
 
