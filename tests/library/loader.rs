@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Query, write::LineOptions};
+use quorate_client::{
+    Query,
+    write::{LineOptions, MAX_CALL_ROWS},
+};
 use quorate_loader::{
     CsvOptions, Error, Event, Format, Interrupter, LoadOptions, Loader, Precision, Source,
 };
@@ -196,8 +199,11 @@ fn a_load_over_a_long_link_keeps_more_than_four_batches_in_flight() {
         client.admin().create_database("far").await.unwrap();
         cluster.net().set_link(Link { latency: Duration::from_millis(50), ..Link::default() });
         let file = tempfile::NamedTempFile::new().unwrap();
-        fs::write(&file, (0..200).map(|n| format!("m v={n} {n}\n")).collect::<String>()).unwrap();
-        let loader = Loader::open(Source::file(file.path()), &LoadOptions::new("far").batch(1));
+        // Smaller batches would share their requests.
+        let rows = u32::try_from(MAX_CALL_ROWS).unwrap() + 1;
+        fs::write(&file, (0..200 * rows).map(|n| format!("m v=1 {n}\n")).collect::<String>())
+            .unwrap();
+        let loader = Loader::open(Source::file(file.path()), &LoadOptions::new("far").batch(rows));
         let mut load = pin!(loader.unwrap().load(&client));
         let mut most = 0;
         while timeout(Duration::from_millis(10), &mut load).await.map(Result::unwrap).is_err() {

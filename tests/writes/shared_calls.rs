@@ -176,16 +176,24 @@ fn a_row_that_the_nodes_refuse_fails_only_its_own_call() {
 fn a_deletion_fails_only_the_call_whose_row_it_covers() {
     simulated(async {
         let mut scene = Scene::new(Plan::of(3), 3, 704).await;
+        let client_host = scene.cluster.last_client_host();
+        let admin = scene.cluster.client().await;
         scene.write(&[point(1, 0, 0)], &WriteOptions::default()).await.0.unwrap();
-        let admin = scene.client.clone();
-        scene.client = scene.cluster.client_ahead(-20_000).await;
-        sleep(200 * MS).await;
-        admin.admin().delete(&DeleteQuery::all("db").tag("s", "1")).await.unwrap();
 
+        // The calls begin before the deletion, and arrive after it.
+        for node in scene.cluster.ids() {
+            scene.cluster.net().partition(client_host, host(node));
+        }
         let points = [point(2, 1, 1), point(3, 1, 1), point(1, 1, 1), point(4, 1, 1)];
-        let mut results = scene.write_each(&points).await;
+        let (mut results, ()) = tokio::join!(scene.write_each(&points), async {
+            sleep(10 * MS).await;
+            admin.admin().delete(&DeleteQuery::all("db").tag("s", "1")).await.unwrap();
+            scene.cluster.net().heal_all();
+        });
+
         assert_eq!(results.remove(2).0.unwrap_err().code(), Code::Deleted);
         assert!(results.iter().all(|(result, _)| result.as_ref().unwrap().rows() == 1));
+        assert_eq!(count_parts(results.iter().flat_map(|(result, _)| result)), 2);
 
         let stored = export(&admin, "db", None).await.unwrap();
         let series: Vec<_> = stored.lines().map(|line| &line[4..5]).collect();

@@ -95,8 +95,6 @@ async fn an_unwanted_item_is_committed_only_if_it_need_not_wait_for_room() {
     assert_eq!(groups.lock().unwrap().iter().sum::<usize>(), 2);
 }
 
-type Commits = Vec<(thread::ThreadId, Vec<u64>)>;
-
 /// Remembers each group.
 struct Groups(Arc<Mutex<Vec<Vec<u64>>>>);
 
