@@ -5,7 +5,6 @@ Invariant: tables go to standard output, and progress to standard error. The exi
 
 import argparse
 import os
-import shutil
 import signal
 import sys
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Protocol
 from .benchmarks import (
     always_on,
     backups,
+    calls,
     cold,
     dashboard,
     influx_import,
@@ -35,7 +35,7 @@ from .benchmarks import (
     years,
 )
 from .harness.process import FailedError
-from .harness.setup import FLAGS, Setup
+from .harness.setup import FLAGS, Setup, program
 
 
 class Benchmark(Protocol):
@@ -54,6 +54,7 @@ BENCHMARKS: dict[str, Benchmark] = {
     "writes": writes,
     "remote-write": remote_write,
     "native": native,
+    "calls": calls,
     "queries": queries,
     "panels": panels,
     "latest": latest,
@@ -74,12 +75,6 @@ BENCHMARKS: dict[str, Benchmark] = {
     "sweep": sweep,
 }
 RELEASE_BUILD = Path(__file__).resolve().parents[2] / "target/release/quorate"
-
-
-def program(text: str) -> Path:
-    if not (found := shutil.which(text)):
-        raise argparse.ArgumentTypeError(f"{text} is not a program; build or install it, or name another one")
-    return Path(found).absolute()
 
 
 def directory(text: str) -> Path:

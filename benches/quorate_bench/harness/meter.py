@@ -81,6 +81,16 @@ def processor_seconds(pids: Iterable[int]) -> float:
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
+def child_processes(parents: list[int]) -> list[int]:
+    children = []
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):
+            parent = int(stat.read_text().rpartition(") ")[2].split()[1])
+            if parent in parents:
+                children.append(int(stat.parent.name))
+    return children
+
+
 def rest(pids: list[int], seconds: int, share: float = 0.05, patience: int = 3_600, tell: Callable[[int], None] | None = None) -> float:
     """Waits until the processes have used less than a share of a core in each of so many seconds, or until the patience ends.
 

@@ -28,6 +28,12 @@ def positive(text: str) -> int:
     return int(text)
 
 
+def program(text: str) -> Path:
+    if not (found := shutil.which(text)):
+        raise argparse.ArgumentTypeError(f"{text} is not a program; build or install it, or name another one")
+    return Path(found).absolute()
+
+
 @dataclass(frozen=True)
 class Setup:
     quorate: Path
