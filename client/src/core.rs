@@ -101,6 +101,8 @@ pub(crate) struct ClientCore {
     /// The write budget: a semaphore with one permit for each byte of encoded parts that may be in
     /// flight.
     pub(crate) budget: Arc<Semaphore>,
+    /// Has a token for each unfinished part of a bulk load.
+    pub(crate) bulk_parts: TaskTracker,
     /// Tracks the parts that hold budget while they wait for slow owners.
     pub(crate) backlog: Arc<SlowReplicaBacklog>,
     /// A reserve beyond the budget, in bytes. Small writes use it while large writes fill the
@@ -152,6 +154,7 @@ impl ClientCore {
 
         Self {
             budget: Arc::new(Semaphore::new(config.budget_bytes)),
+            bulk_parts: TaskTracker::new(),
             backlog: Arc::new(SlowReplicaBacklog::new(&config)),
             lockout: LockoutDetector::new(pool.dialer()),
             env,

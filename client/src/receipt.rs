@@ -84,11 +84,12 @@ pub struct OwnerCopy {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PartReceipt {
-    /// Identifies the part. It stays the same when the part is sent again.
+    /// Identifies the part. It stays the same when the part is sent again. Concurrent small calls
+    /// may share a part.
     pub batch: BatchId,
     /// The shard.
     pub shard: ShardId,
-    /// The number of rows in the part, not counting rows that a deletion covers.
+    /// The number of the call's rows in the part, not counting rows that a deletion covers.
     pub rows: usize,
     /// Whether the part reached the write's level.
     pub reached: bool,

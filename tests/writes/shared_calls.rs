@@ -21,7 +21,7 @@ use quorate_tests::harness::{
     gauges::Gauges,
     history::Ledger,
     limit::simulated,
-    load::{EPOCH, batch_of, write},
+    load::{EPOCH, batch_of, large, write},
     net::Link,
     observe::{TIME_LIMIT, create_database, export, exports, wait_drained, wait_healthy},
 };
@@ -191,7 +191,8 @@ fn a_deletion_fails_only_the_call_whose_row_it_covers() {
             scene.cluster.net().heal_all();
         });
 
-        assert_eq!(results.remove(2).0.unwrap_err().code(), Code::Deleted);
+        let error = results.remove(2).0.unwrap_err();
+        assert_eq!((error.code(), error.kind()), (Code::Deleted, WriteErrorKind::Indefinite));
         assert!(results.iter().all(|(result, _)| result.as_ref().unwrap().rows() == 1));
         assert_eq!(count_parts(results.iter().flat_map(|(result, _)| result)), 2);
 
@@ -289,6 +290,26 @@ fn a_long_link_and_a_stalled_node_cost_a_call_no_second_round_trip() {
         join_all((0..10).map(caller)).await;
 
         scene.cluster.heal_disk(NodeId(3));
+        scene.finish().await;
+    });
+}
+
+#[test]
+fn concurrent_small_calls_still_pass_a_bulk_load() {
+    simulated(async {
+        let scene = Scene::new(Plan::of(1), 1, 709).await;
+        scene.write(&[large(0, 1)], &WriteOptions::default()).await.0.unwrap();
+        scene.cluster.net().set_link(Link { bits_per_s: 2_000_000, ..Link::default() });
+
+        let bulk: Vec<_> = (1..=16).map(|n| large(n, 100_000)).collect();
+        let urgent: Vec<_> = (100..140).map(|n| large(n, 1_000)).collect();
+        let (bulk, urgent) = tokio::join!(scene.write_each(&bulk), async {
+            sleep(100 * MS).await;
+            scene.write_each(&urgent).await
+        });
+
+        let slowest = |calls: &[(_, Duration)]| calls.iter().map(|(_, took)| *took).max().unwrap();
+        assert!(slowest(&urgent) * 4 < slowest(&bulk), "{:?}", slowest(&urgent));
         scene.finish().await;
     });
 }

@@ -47,7 +47,7 @@ impl Client {
     ///
     /// # Cancel safety
     /// If the call is cancelled, all, some or none of the rows may be stored. Rows that were
-    /// already sent are finished in the background.
+    /// already sent, or that wait for the rows of other calls, are finished in the background.
     #[boxed]
     pub async fn write(
         &self,

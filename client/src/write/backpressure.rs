@@ -27,13 +27,17 @@ impl WriteCoordinator<'_> {
             return Some(reservation);
         }
 
+        if self.when_full == WhenBudgetFull::LeaveToCalls {
+            return None;
+        }
+
         let begun = Instant::now();
         let backlog = &self.core.backlog;
         // Register that this write is waiting. The client then frees budget by giving up other
         // writes' copies for slow owners.
         let _wanted = backlog.want(bytes as usize);
         let reservation = match self.when_full {
-            WhenBudgetFull::Refuse => None,
+            WhenBudgetFull::Refuse | WhenBudgetFull::LeaveToCalls => None,
             WhenBudgetFull::Wait => {
                 let mut headroom =
                     pin!(BudgetReservation::by(budget, bytes, self.requirements.deadline));

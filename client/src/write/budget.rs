@@ -9,6 +9,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, timeout_at},
 };
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// The gauge of the budget bytes in use by all clients of this process.
 const USED_BYTES_METRIC: &str = "quorate_client_budget_used_bytes";
@@ -18,12 +19,14 @@ const USED_BYTES_METRIC: &str = "quorate_client_budget_used_bytes";
 pub(crate) struct BudgetReservation {
     _permit: OwnedSemaphorePermit,
     bytes: u32,
+    /// Set if the part belongs to a bulk load.
+    pub(super) bulk: Option<TaskTrackerToken>,
 }
 
 impl BudgetReservation {
     fn new(permit: OwnedSemaphorePermit, bytes: u32) -> Self {
         metrics::gauge!(USED_BYTES_METRIC).increment(f64::from(bytes));
-        Self { _permit: permit, bytes }
+        Self { _permit: permit, bytes, bulk: None }
     }
 
     pub(crate) const fn bytes(&self) -> usize {

@@ -53,6 +53,8 @@ pub(crate) enum WhenBudgetFull {
     Wait,
     /// Fails at once.
     Refuse,
+    /// For a shared write: leaves the rows unsent, so that each of its calls waits for itself.
+    LeaveToCalls,
 }
 
 /// Writes a batch. The write gets its version here.
@@ -66,7 +68,7 @@ pub(crate) async fn write(
     let core = &shared.core;
     let admission = match when_full {
         WhenBudgetFull::Wait => shared.admit(database, batch, options),
-        WhenBudgetFull::Refuse => None,
+        WhenBudgetFull::Refuse | WhenBudgetFull::LeaveToCalls => None,
     };
 
     let pending = PendingRows::all(options.version);
@@ -199,6 +201,11 @@ impl<'a> WriteCoordinator<'a> {
             outcomes: WriteOutcomes::default(),
             pending,
         }
+    }
+
+    /// Whether this is the first attempt of a small call, or a shared write.
+    pub(super) fn has_small_calls(&self) -> bool {
+        self.in_flight.is_some() || self.when_full == WhenBudgetFull::LeaveToCalls
     }
 
     fn take_ticket(&mut self, database: &str) {

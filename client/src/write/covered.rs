@@ -124,6 +124,14 @@ impl CoveredRowsCollector {
     }
 }
 
+impl CoveredPart {
+    /// The series hash and the time of each covered row.
+    pub(super) fn places(&self) -> Option<HashSet<(u64, i64)>> {
+        let part = EncodedBatch::parse(self.part.clone()).ok()?.decode().ok()?;
+        Some(self.rows.rows(&part).map(|(series, time)| (series.hash, time)).collect())
+    }
+}
+
 impl WriteCoordinator<'_> {
     /// Records the results of parts that have reached the level although a deletion covers some
     /// rows. Returns the rows that must be sent again, because one of their fields was dropped or

@@ -15,6 +15,7 @@ use quorate_protocol::{
     id::{DatabaseId, PolicyId},
     map::{ClusterMap, Schema, SchemaCursor},
 };
+use quorate_transport::lane::SMALL_BYTES;
 
 use super::{
     WriteCoordinator, covered,
@@ -116,7 +117,7 @@ impl WriteCoordinator<'_> {
                 };
 
                 let state_bytes = (1 + shard.owners.len()) * STATE_BYTES;
-                let Some(reservation) = self.reserve(bytes.len() + state_bytes).await else {
+                let Some(mut reservation) = self.reserve(bytes.len() + state_bytes).await else {
                     let detail = Explanation::with_remedy(
                         "the client's budget is full",
                         "wait or raise budget_bytes",
@@ -124,6 +125,9 @@ impl WriteCoordinator<'_> {
                     self.fail(row_ids(&selection), Code::Busy, detail);
                     continue;
                 };
+                if bytes.len() > SMALL_BYTES && !self.has_small_calls() {
+                    reservation.bulk = Some(self.core.bulk_parts.token());
+                }
                 if has_conversions {
                     metrics::counter!("quorate_client_converted_values_total")
                         .increment(conversions.count(&selection));

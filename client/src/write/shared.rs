@@ -10,8 +10,8 @@
 //! Invariants:
 //!
 //! - An open write has the version of its last call. That would lift the rows of its earlier calls
-//!   above writes that began after them. So it takes no more calls once a call has repeated one of
-//!   its series and times, or any other kind of write has begun.
+//!   above writes that began after them. So a database's open writes take no more calls once a
+//!   call has repeated a series and time in one of them, or another kind of write has begun.
 //! - Only a call whose rows are all valid and need no new metadata may join.
 //! - A call gets no result before its open write has been sent or discarded, so rows that have
 //!   failed definitely are never sent.
@@ -123,7 +123,7 @@ impl SharedWrites {
                 return None;
             }
             if call.places().any(|place| state.places.contains(&place)) {
-                state.close_all();
+                state.close_where(|other| other.database == key.database);
             }
 
             if call.shards.iter().all(|shard| !state.in_flight.contains_key(&(key, *shard))) {
@@ -150,7 +150,7 @@ impl SharedWrites {
             };
 
             let result = open.add(&call);
-            let is_full = open.is_full();
+            let is_full = open.is_full(&call);
             state.places.extend(call.places());
             if is_full {
                 state.close(key);
@@ -169,7 +169,7 @@ impl SharedWrites {
 
     /// Sends the open writes, and waits until the client's budget counts their parts.
     pub(crate) async fn flush(self: &Arc<Self>) {
-        self.update(SharingState::close_all);
+        self.update(|state| state.close_where(|_| true));
         drop(self.unsent.write().await);
     }
 
@@ -214,9 +214,10 @@ impl SharingState {
         self.closed.push(write);
     }
 
-    fn close_all(&mut self) {
-        while let Some(key) = self.open.keys().next() {
-            self.close(*key);
+    fn close_where(&mut self, matches: impl Fn(&SharingKey) -> bool) {
+        let keys: Vec<_> = self.open.keys().copied().filter(matches).collect();
+        for key in keys {
+            self.close(key);
         }
     }
 

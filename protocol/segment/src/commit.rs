@@ -124,6 +124,10 @@ struct CommitState<L: Log> {
     log_panicked: bool,
 }
 
+/// An item of this size wakes the thread at once. The tasks of a bulk load run for long, so a yield
+/// among them would hold up the whole group.
+const LARGE_ITEM_BYTES: usize = 16 << 10;
+
 /// Bytes per permit: keeps the largest queue within the semaphore's range.
 const PERMIT_BYTES: usize = 1024;
 
@@ -271,9 +275,14 @@ impl<L: Log> CommitThreadHandle<L> {
         room: OwnedSemaphorePermit,
     ) -> Result<L::Output, SubmitError> {
         let (reply, outcome) = oneshot::channel();
-        if let Some(_wake) = self.shared.enqueue(CommitJob { item, bytes, reply, room })? {
+        let wake = self.shared.enqueue(CommitJob { item, bytes, reply, room })?;
+        if bytes >= LARGE_ITEM_BYTES {
+            self.shared.work_available.notify_one();
+        } else if wake.is_some() {
             tokio::task::yield_now().await;
         }
+        drop(wake);
+
         outcome.await.map_err(|_| SubmitError::Died)
     }
 

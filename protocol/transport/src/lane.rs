@@ -30,7 +30,7 @@ pub(crate) use table::AbandonedStage;
 use table::LaneRequestTable;
 
 /// A write of at most this many bytes is small.
-const SMALL_BYTES: usize = 4 << 10;
+pub const SMALL_BYTES: usize = 4 << 10;
 /// Up to this size, a write is also small if the open writes are [`BULK_RATIO`] times as large on
 /// average.
 const MEDIUM_BYTES: usize = 64 << 10;

@@ -1,12 +1,14 @@
 //! Continues a call from the results that its rows have had in a shared write.
 //!
-//! Invariants: the call takes over the version and the position of the shared write. Nodes refuse a
-//! part as a whole, so a call never reports the refusal of a shared part. It sends those rows again
-//! alone, and remembers whether they may be stored. This module extends [`WriteCoordinator`].
+//! Invariants: the call takes over the version and the position of the shared write. It never
+//! reports a refusal or a deletion from a shared part, because the cause may lie in the rows of
+//! another call. It sends its rows again alone, and remembers whether they may be stored. This
+//! module extends [`WriteCoordinator`].
 
 use std::{collections::HashSet, sync::Arc};
 
 use quorate_protocol::{
+    batch::Batch,
     code::{Class, Code},
     id::{DatabaseId, PolicyId, Version},
     map::ClusterMap,
@@ -45,6 +47,22 @@ pub(super) struct SharedAttempt {
 pub(super) struct SharedPart {
     pub(super) rows: RowSelection,
     pub(super) result: PartResult,
+    /// The series hashes and times of the part's rows that a deletion covers, if it has any.
+    pub(super) covered: Option<Arc<HashSet<(u64, i64)>>>,
+}
+
+impl SharedPart {
+    /// Whether the result may differ from the one that the call's rows would have had alone.
+    fn needs_own_attempt(&self, batch: &Batch) -> bool {
+        if self.result.failure.is_some() {
+            return is_refusal(&self.result);
+        }
+
+        let is_covered = self.covered.as_ref().is_some_and(|covered| {
+            batch.rows_iter().any(|(_, _, series, time)| covered.contains(&(series, time)))
+        });
+        is_covered || self.result.needs_version || self.result.covered.is_some()
+    }
 }
 
 /// Whether a part has failed for a reason that may lie in some of its rows.
@@ -79,12 +97,14 @@ impl WriteCoordinator<'_> {
         }
 
         let mut unsent_rows = self.batch.rows();
-        for SharedPart { rows, mut result } in parts {
-            if !is_refusal(&result) {
+        for part in parts {
+            let is_unsent = part.needs_own_attempt(self.batch);
+            let SharedPart { rows, mut result, .. } = part;
+            if !is_unsent {
                 result.receipt.rows = rows.iter().map(Vec::len).sum();
                 unsent_rows -= result.receipt.rows;
                 self.outcomes.started.push(StartedPart::ended(rows, result));
-            } else if result.failure.is_some_and(|failure| failure.certainty != Certainty::Definite)
+            } else if result.failure.is_none_or(|failure| failure.certainty != Certainty::Definite)
             {
                 self.pending.note_stored(&row_ids(&rows));
             }

@@ -1,7 +1,7 @@
 //! Decides which calls may share a write, and collects their rows.
 //!
-//! Invariants: the calls of one open write differ only in their rows, their retries, and by
-//! [`DEADLINE_SPREAD`] at most in their deadlines. Each row of its batch belongs to one call.
+//! Invariants: the calls of one open write have the same options, and deadlines that are
+//! [`DEADLINE_SPREAD`] apart at most. Each row of its batch belongs to one call.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,6 +10,7 @@ use quorate_protocol::{
     consistency::Level,
     id::{DatabaseId, PolicyId, ShardId},
 };
+use quorate_transport::lane::SMALL_BYTES;
 use tokio::{
     sync::{OwnedRwLockReadGuard, oneshot},
     time::Instant,
@@ -36,6 +37,9 @@ pub const MAX_CALL_BYTES: usize = 64 << 10;
 /// An open write leaves when it has this many rows or bytes.
 const FULL_ROWS: usize = 4_096;
 const FULL_BYTES: usize = 256 << 10;
+/// The same limit beside a bulk load. The transport lets only small parts pass that load, and a
+/// part also has a header and the names of its fields.
+const FULL_BYTES_BESIDE_BULK: usize = SMALL_BYTES / 2;
 /// How far apart the deadlines of the calls in one write may be. The write has the latest of them.
 const DEADLINE_SPREAD: Duration = Duration::from_millis(5);
 /// A call with less time goes alone, because the wait and the spread would be much of it.
@@ -49,8 +53,11 @@ pub(super) struct SharingKey {
     level: Level,
     hint_copies: usize,
     convert_integers: bool,
-    /// The timeout is rounded, because a caller may pass the time that it has left.
+    /// The times are rounded, because a caller may pass the time that it has left.
     timeout_s: u64,
+    /// A call that gives up makes the version of the whole write final, so the others must not go
+    /// on for much longer.
+    retry_s: Option<u64>,
 }
 
 /// The policy, series and time of a row. Two series with one hash only cost a further part.
@@ -87,6 +94,8 @@ pub(super) struct SmallCall<'a> {
     deadline: Instant,
     batch: &'a Batch,
     bytes: usize,
+    /// The most bytes of a write with this call and others.
+    full_bytes: usize,
 }
 
 impl<'a> SmallCall<'a> {
@@ -129,15 +138,22 @@ impl<'a> SmallCall<'a> {
             level: options.consistency,
             hint_copies: options.hint_copies,
             convert_integers,
-            timeout_s: (timeout + Duration::from_millis(500)).as_secs(),
+            timeout_s: whole_seconds(timeout),
+            retry_s: (!options.retry_for.is_zero()).then(|| whole_seconds(options.retry_for)),
         };
         let shards = routed.shards.iter().map(|shard| shard.shard).collect();
-        Some(Self { key, shards, begun, deadline, batch, bytes })
+        let full_bytes =
+            if core.bulk_parts.is_empty() { FULL_BYTES } else { FULL_BYTES_BESIDE_BULK };
+        Some(Self { key, shards, begun, deadline, batch, bytes, full_bytes })
     }
 
     pub(super) fn places(&self) -> impl Iterator<Item = RowPlace> {
         self.key.places(self.batch)
     }
+}
+
+fn whole_seconds(time: Duration) -> u64 {
+    time.saturating_add(Duration::from_millis(500)).as_secs()
 }
 
 /// A call in a shared write.
@@ -198,7 +214,8 @@ impl OpenWrite {
     /// Gives the write the version of a call that begins now, if it can take that call.
     pub(super) fn try_advance(&mut self, call: &SmallCall<'_>) -> bool {
         let spread = self.deadline.max(call.deadline) - self.earliest_deadline.min(call.deadline);
-        spread <= DEADLINE_SPREAD && self.ticket.try_advance()
+        let fits = self.bytes + call.bytes <= call.full_bytes;
+        fits && spread <= DEADLINE_SPREAD && self.ticket.try_advance()
     }
 
     pub(super) fn add(&mut self, call: &SmallCall<'_>) -> oneshot::Receiver<SharedResult> {
@@ -224,8 +241,8 @@ impl OpenWrite {
         result
     }
 
-    pub(super) const fn is_full(&self) -> bool {
-        self.rows >= FULL_ROWS || self.bytes >= FULL_BYTES
+    pub(super) const fn is_full(&self, last: &SmallCall<'_>) -> bool {
+        self.rows >= FULL_ROWS || self.bytes >= last.full_bytes
     }
 
     pub(super) fn places(&self) -> impl Iterator<Item = RowPlace> {

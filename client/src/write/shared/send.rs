@@ -18,8 +18,8 @@ use super::{
 use crate::{
     error::PendingRows,
     write::{
-        WhenBudgetFull, WriteCoordinator, outcomes::StartedPart, part::PartResult,
-        route::RowSelection,
+        WhenBudgetFull, WriteCoordinator, covered::CoveredPart, outcomes::StartedPart,
+        part::PartResult, route::RowSelection,
     },
 };
 
@@ -47,7 +47,7 @@ pub(super) async fn send(
         &batch,
         PendingRows::all(None),
         &key.options(),
-        WhenBudgetFull::Refuse,
+        WhenBudgetFull::LeaveToCalls,
     );
     coordinator.ticket = Some(Arc::clone(&ticket));
     coordinator.requirements.deadline = deadline;
@@ -75,7 +75,7 @@ pub(super) async fn send(
         }
         // The next write leaves first, so that the nodes work while these callers run.
         in_flight.remove(&shard);
-        calls.end_part(rows, &result);
+        calls.end_part(rows, result);
     }
 }
 
@@ -127,10 +127,17 @@ impl WaitingCalls {
         }
     }
 
-    fn end_part(&mut self, rows: RowsByCall, result: &PartResult) {
+    fn end_part(&mut self, rows: RowsByCall, mut result: PartResult) {
+        // The part is decoded once for all calls. If that fails, each of them tries alone.
+        let covered = result.covered.as_ref().and_then(CoveredPart::places).map(Arc::new);
+        if covered.is_some() {
+            result.covered = None;
+        }
+
         for (index, rows) in rows {
             if let Some(waiting) = &mut self.calls[index] {
-                waiting.ended_parts.push(SharedPart { rows, result: result.clone() });
+                let part = SharedPart { rows, result: result.clone(), covered: covered.clone() };
+                waiting.ended_parts.push(part);
                 waiting.open_parts -= 1;
             }
             self.answer_if_complete(index);
