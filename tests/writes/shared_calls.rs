@@ -314,6 +314,17 @@ fn concurrent_small_calls_still_pass_a_bulk_load() {
     });
 }
 
+#[test]
+fn a_stopping_node_does_not_wait_for_the_idle_task_of_small_writes() {
+    simulated(async {
+        let mut scene = Scene::new(Plan::of(1), 1, 700).await;
+        let begun = Instant::now();
+        scene.cluster.stop(NodeId(1)).await;
+        assert!(begun.elapsed() < 1_000 * MS, "{:?}", begun.elapsed());
+        scene.cluster.finish().await;
+    });
+}
+
 /// The model knows only single calls: each series and time has the value of the last call that
 /// began. Values descend, so that the earlier call would win a tie of versions.
 #[test]

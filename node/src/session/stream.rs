@@ -400,7 +400,9 @@ impl RequestStream {
         };
 
         if is_small_write {
-            self.small_writes.start(&session.requests, Box::pin(handler));
+            // The task outlives its writes, and a stopping node must wait only for those.
+            let handler = session.requests.track_future(handler);
+            self.small_writes.start(&session.streams, Box::pin(handler));
         } else {
             session.requests.spawn(handler);
         }
