@@ -6,8 +6,8 @@
 //!
 //! Invariants: a request succeeds only when each of its points has reached the consistency level,
 //! or was refused permanently and is named in the response. If any point may still succeed, the
-//! whole request gets 503, and sending it again does not change stored points. A database is reported
-//! as missing only after the map was confirmed to be current.
+//! whole request gets 503, and sending it again does not change stored points. A database is
+//! reported as missing only after the map was confirmed to be current.
 
 use std::time::Duration;
 
