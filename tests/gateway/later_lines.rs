@@ -240,7 +240,7 @@ impl Scene {
         let line = format!("m,{tags} {}{extra} {time}\n", field_set(&fields));
 
         // Only the gateway converts integers.
-        if matches!(way, Way::Large | Way::Listener) {
+        if matches!(way, Way::Shared | Way::Lone | Way::Large | Way::Listener) {
             for (name, text) in &mut fields {
                 if self.types.get(name) == Some(&FieldType::Float) && text != INEXACT {
                     *text = text.trim_end_matches('i').to_owned();

@@ -67,6 +67,13 @@ impl ClientCore {
         self.pool.peer(node).filter(|peer| peer.connection().is_some())?.admit()
     }
 
+    /// Whether some of these nodes are connected, but only ones that have failed recently.
+    pub(crate) fn are_on_trial(&self, nodes: &[NodeId]) -> bool {
+        let states = || nodes.iter().filter_map(|node| Some(self.pool.peer(*node)?.state()));
+        !states().any(|state| matches!(state, PeerState::Up(_)))
+            && states().any(|state| matches!(state, PeerState::Trial(_)))
+    }
+
     pub(crate) fn connection(&self, node: NodeId) -> Option<Arc<Connection>> {
         self.pool.peer(node)?.connection()
     }

@@ -132,6 +132,14 @@ impl<'a> SmallCall<'a> {
             return None;
         }
 
+        // At `any`, an owner on trial gets one part at a time, and hints take the others. If that
+        // owner goes silent again, only one call must have to wait for it.
+        if options.consistency == Level::Any
+            && routed.shards.iter().any(|shard| core.are_on_trial(&shard.owners))
+        {
+            return None;
+        }
+
         let key = SharingKey {
             database: database.id,
             policy: policy.id,
